@@ -1,4 +1,4 @@
-"""A group goes into a file, and a cluster comes out of it that holds the same."""
+"""Tests for backup files and streams, `restore`, and the commands `backup`, `verify`, `restore` and `snapshot`."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def verified(path: Path) -> None:
         backup.verify()
 
 
-def test_a_backup_says_what_it_is_of_and_holds_it(tmp_path: Path) -> None:
+def test_backup_file_holds_its_group_snapshot_data_and_sessions(tmp_path: Path) -> None:
     snapshot = written(tmp_path / "file")
     with Backup(tmp_path / "file") as backup:
         backup.verify()
@@ -54,7 +54,7 @@ def test_a_backup_says_what_it_is_of_and_holds_it(tmp_path: Path) -> None:
     assert [path.name for path in tmp_path.iterdir()] == ["file"]
 
 
-def test_no_bit_of_a_backup_can_be_changed(tmp_path: Path) -> None:
+def test_backup_verification_detects_a_flipped_bit_in_any_byte(tmp_path: Path) -> None:
     path = tmp_path / "file"
     written(path, data="small")
     good = path.read_bytes()
@@ -67,9 +67,7 @@ def test_no_bit_of_a_backup_can_be_changed(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "change", [lambda data: data[:-1], lambda data: data + b"x", lambda data: b"", lambda data: b"RAFTPLUG"]
 )
-def test_a_file_that_is_cut_off_or_something_else_is_refused_and_makes_no_directory(
-    tmp_path: Path, change: Any
-) -> None:
+def test_restore_rejects_a_malformed_file_without_creating_a_directory(tmp_path: Path, change: Any) -> None:
     path = tmp_path / "file"
     written(path)
     path.write_bytes(change(path.read_bytes()))
@@ -79,7 +77,7 @@ def test_a_file_that_is_cut_off_or_something_else_is_refused_and_makes_no_direct
     assert [each.name for each in tmp_path.iterdir()] == ["file"]
 
 
-def test_a_writer_that_was_given_something_else_gives_no_file_its_name(tmp_path: Path) -> None:
+def test_writer_rejects_data_with_the_wrong_digest_and_leaves_no_file(tmp_path: Path) -> None:
     snapshot = written(tmp_path / "file", data="small")
     writer = Writer(tmp_path / "other", "g", snapshot)
     writer.write(bytes(snapshot.size))
@@ -89,13 +87,13 @@ def test_a_writer_that_was_given_something_else_gives_no_file_its_name(tmp_path:
     assert [path.name for path in tmp_path.iterdir()] == ["file"]
 
 
-def test_nodes_restored_from_one_file_hold_the_same_and_are_one_new_cluster(tmp_path: Path) -> None:
+def test_nodes_restored_from_the_same_file_share_a_snapshot_and_a_new_cluster_id(tmp_path: Path) -> None:
     written(tmp_path / "file")
     made = [restore(tmp_path / "file", tmp_path / id, id=id, peers=["n1", "n2"]) for id in ("n1", "n2")]
     assert made[0].cluster == made[1].cluster
     assert made[0].snapshot == made[1].snapshot
     other = restore(tmp_path / "file", tmp_path / "m1", id="m1", peers=["m1"])
-    founded = names_digest("g", ("n1", "n2"))  # The old cluster's id until its first leader has set another one.
+    founded = names_digest("g", ("n1", "n2"))  # The old cluster's ID until its first leader sets a new ID.
     assert len({made[0].cluster, other.cluster, founded}) == 3
     with contextlib.closing(DirectoryStorage(tmp_path / "n2", "n2")) as storage:
         stored = storage.load("g")
@@ -109,7 +107,7 @@ def test_nodes_restored_from_one_file_hold_the_same_and_are_one_new_cluster(tmp_
         assert reader.data() == DATA
 
 
-def test_restore_refuses_what_cannot_be_and_changes_nothing(tmp_path: Path) -> None:
+def test_restore_rejects_invalid_peers_group_or_directory_and_changes_nothing(tmp_path: Path) -> None:
     written(tmp_path / "file")
     (tmp_path / "full").mkdir()
     (tmp_path / "full" / "mine").write_text("keep")
@@ -134,7 +132,7 @@ class Pipe(io.BytesIO):
 
 
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="needs /dev/full")
-def test_a_stream_that_does_not_fit_names_the_directory_and_the_remedy(tmp_path, monkeypatch):
+def test_restore_from_a_stream_on_a_full_disk_names_the_directory_and_the_remedy(tmp_path, monkeypatch):
     monkeypatch.setattr("tempfile.TemporaryFile", lambda dir: Path("/dev/full").open("wb"))  # noqa: SIM115
     with pytest.raises(errors.DiskFull, match=r"next to .*new: no space left.*free some space"):
         restore(Pipe(b"stays in the buffer"), tmp_path / "new", id="n1", peers=["n1"])
@@ -142,7 +140,7 @@ def test_a_stream_that_does_not_fit_names_the_directory_and_the_remedy(tmp_path,
 
 
 def archived(directory, target, groups=("a", "b", "c")):
-    """Write a file for each group, and all of them to `target`."""
+    """Write a backup file for each group, and an archive of all the groups to `target`."""
     with Archive(target, len(groups)) as archive:
         for group in groups:
             writer = archive.begin(group, written(directory / group, group, group))
@@ -152,7 +150,7 @@ def archived(directory, target, groups=("a", "b", "c")):
 
 
 @pytest.mark.slow
-def test_a_stream_of_several_groups_cannot_be_cut_or_changed_anywhere(tmp_path):
+def test_multi_group_stream_is_rejected_if_truncated_or_corrupted_at_any_byte(tmp_path):
     good = archived(tmp_path, Pipe()).getvalue()
     assert [each.group for each in groups_in(Pipe(good), "pipe")] == ["a", "b", "c"]
     bad = [good + good, good[: good.index(b"RAFTPLUG", 1)] + good[good.rindex(b"RAFTPLUG") :]]
@@ -163,7 +161,7 @@ def test_a_stream_of_several_groups_cannot_be_cut_or_changed_anywhere(tmp_path):
             groups_in(Pipe(data), "pipe")
 
 
-def test_one_file_a_stream_and_a_file_per_group_restore_the_same_cluster(tmp_path):
+def test_restore_from_an_archive_a_stream_or_per_group_files_yields_the_same_cluster(tmp_path):
     file, peers = archived(tmp_path, tmp_path / "all"), ["n1", "n2", "n3"]
     sources = {"n1": file, "n2": Pipe(file.read_bytes()), "n3": [tmp_path / group for group in "cab"]}
     assert len({restore(sources[id], tmp_path / id, id=id, peers=peers).cluster for id in peers}) == 1
@@ -176,7 +174,7 @@ def test_one_file_a_stream_and_a_file_per_group_restore_the_same_cluster(tmp_pat
         restore([file, tmp_path / "b"], tmp_path / "twice", id="n1", peers=peers)
 
 
-def test_an_unfinished_archive_leaves_the_previous_backup(tmp_path):
+def test_incomplete_archive_does_not_overwrite_the_previous_backup(tmp_path):
     snapshot, before = written(tmp_path / "file", "small"), (tmp_path / "file").read_bytes()
     with (
         pytest.raises(errors.InvalidArgument, match="incomplete"),
@@ -204,7 +202,7 @@ def test_streams_are_written_and_restored_in_bounded_memory(tmp_path):
 
 
 @pytest.mark.slow
-def test_the_commands_pipe_all_groups_of_a_node_into_a_new_one(server, tmp_path):
+def test_piping_backup_into_restore_copies_all_groups_to_a_new_node(server, tmp_path):
     def run(*words, data=b"", code=0):
         done = subprocess.run([sys.executable, "-m", "raftplug", *words], input=data, capture_output=True, timeout=100)
         assert done.returncode == code, done.stderr
@@ -254,7 +252,7 @@ def last_object(stdout: str) -> dict[str, Any]:
 
 
 @pytest.mark.slow
-def test_a_snapshot_is_made_on_every_node_when_it_is_asked_for(three: Cluster) -> None:
+def test_snapshot_command_takes_a_snapshot_on_every_node_or_on_the_given_id(three: Cluster) -> None:
     made = last_object(succeeded(three.run("snapshot", "--json")).stdout)["snapshots"]
     assert sorted(each["id"] for each in made) == list(PEERS)
     assert all(each["index"] >= 51 and each["bytes"] > 50 * 49 // 2 and len(each["digest"]) == 64 for each in made)
@@ -266,7 +264,7 @@ def test_a_snapshot_is_made_on_every_node_when_it_is_asked_for(three: Cluster) -
     refused(three.run("snapshot", "--id", "n9", "--timeout", "2"), 1, "n9")
 
 
-def test_a_client_that_closes_right_after_its_backup_delays_no_later_one() -> None:
+def test_closing_a_client_right_after_a_backup_does_not_delay_later_backups() -> None:
     with VirtualCluster(Counter) as cluster:
         for number in range(3):
             cluster.client.propose({"add": 1})
@@ -283,8 +281,8 @@ def test_a_backup_that_gets_sigterm_leaves_no_file(tmp_path, monkeypatch):
     assert signal.getsignal(signal.SIGTERM) is handler
 
 
-def test_the_progress_function_of_a_backup_may_use_its_client(tmp_path: Path) -> None:
-    """It runs in the thread that called `backup`, so it delays no other request, however slow it is."""
+def test_backup_progress_callback_can_call_the_same_client(tmp_path: Path) -> None:
+    """The callback runs in the thread that called `backup`, so even a slow callback delays no other request."""
     settings = Settings(snapshot_piece_bytes=1_000, snapshot_window_bytes=1_000)
     storage, url = MemoryStorage("n1", cluster=bytes(range(16))), "memory://progress"
     with (
@@ -301,7 +299,7 @@ def test_the_progress_function_of_a_backup_may_use_its_client(tmp_path: Path) ->
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("node", [None, "n1"])
-def test_a_backup_of_a_group_that_no_node_serves_ends_at_its_timeout(tmp_path: Path, node: str | None) -> None:
+def test_backup_times_out_with_unavailable_if_no_node_serves_the_group(tmp_path: Path, node: str | None) -> None:
     began = time.monotonic()
     with Client(url="memory://nobody", group="g") as client, pytest.raises(Unavailable, match="no node of group 'g'"):
         client.backup(tmp_path / "file", id=node, timeout=0.3)
@@ -310,9 +308,7 @@ def test_a_backup_of_a_group_that_no_node_serves_ends_at_its_timeout(tmp_path: P
 
 
 @pytest.mark.slow
-def test_what_was_acknowledged_before_a_backup_is_in_the_cluster_that_is_restored_from_it(
-    three: Cluster, tmp_path: Path
-) -> None:
+def test_restored_cluster_contains_writes_acknowledged_before_the_backup(three: Cluster, tmp_path: Path) -> None:
     file = tmp_path / "backups" / "g.backup"
     file.parent.mkdir()
     stopping, acknowledged = threading.Event(), []
@@ -371,7 +367,9 @@ def test_what_was_acknowledged_before_a_backup_is_in_the_cluster_that_is_restore
 
 
 @pytest.mark.slow
-def test_a_restore_into_a_used_directory_or_from_no_backup_is_one_line(cluster: Cluster, tmp_path: Path) -> None:
+def test_restore_command_rejects_a_nonempty_directory_or_a_non_backup_file_in_one_line(
+    cluster: Cluster, tmp_path: Path
+) -> None:
     file = tmp_path / "g.backup"
     with node_of(cluster, "n1", peers=["n1"], bootstrap=True):
         succeeded(cluster.run("backup", str(file)))
@@ -382,8 +380,8 @@ def test_a_restore_into_a_used_directory_or_from_no_backup_is_one_line(cluster: 
     assert not (tmp_path / "new").exists()
 
 
-def test_the_help_of_restore_says_that_clients_do_not_follow() -> None:
-    """Why: see test_client.py::test_a_client_stays_with_the_cluster_that_it_found."""
+def test_restore_help_says_that_clients_must_be_restarted() -> None:
+    """Why: see test_client.py::test_client_does_not_switch_to_another_cluster_with_the_same_group."""
     text = " ".join(succeeded(invoke("restore", "--help")).stdout.split())
     assert "has a new cluster ID" in text and "restart every client" in text
 
@@ -416,7 +414,7 @@ def test_restore_warns_if_the_peers_differ_from_the_backups_voters(tmp_path: Pat
 
 
 @pytest.mark.parametrize("timeout", [1, 60])
-def test_the_error_of_a_backup_without_a_leader_names_stale(timeout: float) -> None:
+def test_backup_error_suggests_the_stale_flag_if_there_is_no_leader(timeout: float) -> None:
     client = Mock(members=Mock(side_effect=Unavailable("no leader answered")))
     with pytest.raises(Unavailable, match=r"no leader answered: .*--stale"):
         _await_leader(client, "g", timeout)

@@ -1,4 +1,4 @@
-"""Many requests together: results in order, each executed once, an outcome for each, and no bound is exceeded."""
+"""Tests for `propose_many`, pipelines and `gather`: result order, exactly-once execution, errors and limits."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ __all__ = ["hub", "node"]
 
 
 def drive(world: World, steps: Steps[Any]) -> Any:
-    """Let time pass whenever the steps wait, and return their result."""
+    """Run the `steps` generator, advancing virtual time whenever it waits, and return its result."""
     try:
         future = next(steps)
         while True:
@@ -55,14 +55,14 @@ def sender(world: World, client: ClientLoop) -> Any:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
-def test_each_of_many_is_executed_once_though_leaders_are_killed(core: Any, seed: int) -> None:
+def test_bulk_proposals_execute_exactly_once_despite_leader_crashes(core: Any, seed: int) -> None:
     world = World(core, seed)
     world.elect()
     client, count = world.client(), 4_000
 
     def transitions() -> Iterator[Any]:
         for number in range(count):
-            if number in (1_500, 3_000):  # Two batches are under way.
+            if number in (1_500, 3_000):  # Two batches are in flight.
                 world.run(world.random.randrange(6))
                 leader = world.elect()
                 del world.nodes[leader]
@@ -79,7 +79,7 @@ def test_each_of_many_is_executed_once_though_leaders_are_killed(core: Any, seed
 
 
 @pytest.mark.slow_cases
-def test_without_faults_they_are_executed_in_their_order(core: Any) -> None:
+def test_bulk_proposals_execute_in_order_without_faults(core: Any) -> None:
     world = World(core)
     world.elect()
     client = world.client()
@@ -94,8 +94,10 @@ def test_without_faults_they_are_executed_in_their_order(core: Any) -> None:
     most=st.integers(4, 40),
     most_bytes=st.integers(1_600, 4_000),
 )
-def test_what_is_under_way_stays_within_half_of_each_bound(sizes: list[int], most: int, most_bytes: int) -> None:
-    """So it never ends as Overloaded, and a generator is read only as far as its transitions are sent."""
+def test_gather_keeps_in_flight_requests_within_half_of_the_count_and_byte_limits(
+    sizes: list[int], most: int, most_bytes: int
+) -> None:
+    """As a result, `gather` never raises Overloaded, and consumes a generator only as fast as it sends."""
     under_way: dict[Future, int] = {}
     taken = 0
 
@@ -123,7 +125,7 @@ def test_what_is_under_way_stays_within_half_of_each_bound(sizes: list[int], mos
     assert results == [len(codec.encode(bytes(size))) for size in sizes]
 
 
-def test_a_client_returns_results_in_order_also_of_a_generator_and_of_nothing(hub: Any, node: FakeNode) -> None:
+def test_propose_many_accepts_any_iterable_and_returns_results_in_order(hub: Any, node: FakeNode) -> None:
     with connect(hub) as client:
         assert client.propose_many([]) == []
         assert client.propose_many(range(3_000), 60) == list(range(3_000))
@@ -132,7 +134,7 @@ def test_a_client_returns_results_in_order_also_of_a_generator_and_of_nothing(hu
     assert node.executed == [*range(3_000), *(str(number) for number in range(10)), 1, 2]
 
 
-def test_when_one_fails_the_others_are_executed_and_the_first_error_is_raised(hub: Any, node: FakeNode) -> None:
+def test_propose_many_raises_the_first_error_but_executes_the_other_transitions(hub: Any, node: FakeNode) -> None:
     many = [1, "bad", 2, {1.5: 2}, bytes(2 << 20), 3]
     with connect(hub) as client:
         with pytest.raises(TransitionFailed, match="ValueError: no"):
@@ -150,7 +152,7 @@ def test_when_one_fails_the_others_are_executed_and_the_first_error_is_raised(hu
 
 
 @pytest.mark.slow
-def test_a_lost_cluster_costs_one_timeout_and_not_one_for_each_batch(hub: Any, node: FakeNode) -> None:
+def test_propose_many_and_pipeline_stop_sending_batches_after_a_timeout(hub: Any, node: FakeNode) -> None:
     with connect(hub) as client:
         client.propose(0, 60)
         node.mute = True
@@ -165,7 +167,7 @@ def test_a_lost_cluster_costs_one_timeout_and_not_one_for_each_batch(hub: Any, n
         assert isinstance(outcomes[-1], Unavailable) and "not sent" in str(outcomes[-1])
 
 
-def test_in_a_named_session_all_can_be_repeated(hub: Any, node: FakeNode) -> None:
+def test_repeating_propose_many_in_a_named_session_executes_nothing_twice(hub: Any, node: FakeNode) -> None:
     with connect(hub, session="load") as client:
         assert client.propose_many("abc", 60, sequence=1) == ["a", "b", "c"]
         client.propose_many("abcd", 60, sequence=1)
@@ -174,15 +176,15 @@ def test_in_a_named_session_all_can_be_repeated(hub: Any, node: FakeNode) -> Non
     assert node.executed == ["a", "b", "c", "d"]
 
 
-def test_a_pipeline_sends_its_operations_together(hub: Any, node: FakeNode) -> None:
-    with connect(hub, settings=Settings(election_timeout_ms=60_000)) as client:  # Before that it repeats no request.
+def test_pipeline_sends_its_operations_in_one_frame(hub: Any, node: FakeNode) -> None:
+    with connect(hub, settings=Settings(election_timeout_ms=60_000)) as client:  # No retries for 60 s.
         client.propose(0, 60)
         before = node.frames
         with client.pipeline(60) as pipe:
             futures = [pipe.propose(1), pipe.propose("two"), pipe.read(None), pipe.read(None, at="n1")]
             assert len(pipe) == 4 and node.frames == before
         assert [future.result() for future in futures[:2]] == [1, "two"]
-        assert all(1 <= future.result() <= 3 for future in futures[2:])  # They need not show the writes beside them.
+        assert all(1 <= future.result() <= 3 for future in futures[2:])  # Reads may miss their pipeline's writes.
         assert node.frames == before + 1
         pipe.propose(3)
         assert pipe.execute() == [3]
@@ -197,7 +199,7 @@ def test_a_pipeline_sends_its_operations_together(hub: Any, node: FakeNode) -> N
     assert node.executed == [0, 1, "two", 3, 4]
 
 
-def test_each_operation_of_a_pipeline_has_its_own_outcome(hub: Any, node: FakeNode) -> None:
+def test_failed_pipeline_operation_does_not_fail_the_other_operations(hub: Any, node: FakeNode) -> None:
     with connect(hub) as client:
         with pytest.raises(TransitionFailed), client.pipeline(60) as pipe:
             futures = [pipe.propose("bad"), pipe.read("bad"), pipe.propose(1)]
@@ -209,7 +211,7 @@ def test_each_operation_of_a_pipeline_has_its_own_outcome(hub: Any, node: FakeNo
 
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="no fork here")
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
-def test_in_a_forked_child_a_pipeline_is_refused_and_nothing_waits_for_it(hub: Any, node: FakeNode) -> None:
+def test_inherited_pipeline_and_its_futures_raise_in_a_forked_child(hub: Any, node: FakeNode) -> None:
     with connect(hub) as client:
         client.propose(0, 60)
         pipe = client.pipeline()
@@ -227,7 +229,7 @@ def test_in_a_forked_child_a_pipeline_is_refused_and_nothing_waits_for_it(hub: A
     assert node.executed == [0]
 
 
-def test_a_result_is_not_awaited_before_its_pipeline_was_sent(hub: Any, node: FakeNode) -> None:
+def test_waiting_for_a_future_of_an_unsent_pipeline_raises(hub: Any, node: FakeNode) -> None:
     async def wait(future: Future) -> Any:
         return await future
 
@@ -253,7 +255,7 @@ class Counter(StateMachine):
         return self.value
 
 
-def test_a_node_takes_more_than_may_be_pending(tmp_path: Any) -> None:
+def test_node_propose_many_accepts_more_transitions_than_max_pending(tmp_path: Any) -> None:
     settings = Settings(max_pending=100, max_transition_bytes=1_000)
     options: dict[str, Any] = {"url": "memory://bulk", "data_dir": tmp_path, "settings": settings}
     with Node("n1", peers=["n1"], state_machine=Counter(), bootstrap=True, **options) as node:
@@ -270,7 +272,7 @@ def test_a_node_takes_more_than_may_be_pending(tmp_path: Any) -> None:
         node.propose_many([1])
 
 
-def test_the_example_of_the_page(hub: Any, node: FakeNode) -> None:
+def test_propose_many_example_in_the_embedding_docs_works(hub: Any, node: FakeNode) -> None:
     page = (Path(__file__).parents[2] / "docs" / "embedding.md").read_text()
     (example,) = (each for each in re.findall(r"```python\n(.*?)```", page, re.DOTALL) if "propose_many" in each)
     names: dict[str, Any] = {"raftplug": raftplug, "Iterable": Iterable}
@@ -281,7 +283,7 @@ def test_the_example_of_the_page(hub: Any, node: FakeNode) -> None:
     assert node.executed == [{"op": "put", "key": "alice", "value": 1}, {"op": "put", "key": "bob", "value": 2}]
 
 
-def test_where_a_thread_must_not_wait_nothing_is_proposed(hub: Any, node: FakeNode) -> None:
+def test_propose_many_on_the_client_thread_raises_without_proposing(hub: Any, node: FakeNode) -> None:
     seen: list[type] = []
     with connect(hub) as client:
 

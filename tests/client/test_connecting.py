@@ -1,4 +1,4 @@
-"""When and where a client connects, and how long it waits."""
+"""Tests for when a `Client` connects, where its configuration comes from, and when it retries a request."""
 
 import os
 import socket
@@ -65,13 +65,13 @@ def test_an_unused_client_starts_no_thread(nowhere):
 
 
 @pytest.mark.parametrize(("query", "prefix"), [("?nonsense=1", "p"), ("", "a b")])
-def test_an_invalid_argument_does_not_wait_for_the_first_use(nowhere, query, prefix):
+def test_invalid_url_or_prefix_raises_in_the_constructor(nowhere, query, prefix):
     with pytest.raises(InvalidArgument):
         Client(f"redis://{nowhere}{query}", prefix=prefix, key=KEY)
 
 
 @pytest.mark.slow
-def test_a_health_check_that_is_the_first_use_sees_an_outage(nowhere):
+def test_transport_problems_reports_an_outage_even_as_the_first_call(nowhere):
     with closing(Client(f"redis://{nowhere}")) as client:
         time.sleep(0.5)
         assert client.transport_problems()
@@ -104,12 +104,12 @@ def fork_while_connecting(url, data_dir):
 @pytest.mark.process
 @pytest.mark.slow
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="no fork here")
-def test_a_fork_does_not_fall_into_a_tls_handshake(core, tmp_path):
+def test_fork_waits_for_a_tls_handshake_in_progress(core, tmp_path):
     with Single(tmp_path / "redis", "tls") as server:
         story(core, fork_while_connecting, server.url, tmp_path / "n1")
 
 
-def test_a_client_without_a_url_reaches_the_cluster_of_the_file(valkey_server, configure, tmp_path):
+def test_client_without_a_url_connects_using_the_configuration_file(valkey_server, configure, tmp_path):
     (tmp_path / "key").write_text(KEY)
     configure(
         f'redis = "{valkey_server.url}"\nprefix = "staging"\nkey_file = "key"\ngroups = ["g"]\n'
@@ -120,7 +120,7 @@ def test_a_client_without_a_url_reaches_the_cluster_of_the_file(valkey_server, c
         assert client.settings.max_pending == 7
 
 
-def test_arguments_override_variables_which_override_the_file(configure, monkeypatch, nowhere):
+def test_arguments_override_environment_variables_which_override_the_config_file(configure, monkeypatch, nowhere):
     with pytest.raises(InvalidArgument, match="RAFTPLUG_REDIS"):
         Client()
     url = f"redis://{nowhere}"
@@ -148,7 +148,7 @@ def test_a_client_with_a_url_ignores_the_configuration_and_warns_once(configure,
     assert "raftplug.toml: prefix is 'staging'" in of_file and "RAFTPLUG_PREFIX is 'other'" in of_variable
 
 
-def test_the_repr_shows_no_secret(nowhere):
+def test_client_repr_hides_passwords_and_the_cluster_key(nowhere):
     servers = [f"redis://user:secret@{nowhere}/1", f"rediss://{nowhere}?password=secret"]
     client = Client([*servers, redis.Redis.from_url(servers[0])], key=KEY)
     client.close()
@@ -175,7 +175,9 @@ def read(client, deadline_us):
 @pytest.mark.parametrize(
     ("own_ms", "timeout_ms", "repeats_ms"), [(500, 60_000, 3000), (500, 2000, 1000), (700, 60_000, 700)]
 )
-def test_a_client_waits_as_long_as_the_nodes_but_repeats_a_lost_request_in_time(core, own_ms, timeout_ms, repeats_ms):
+def test_client_retry_interval_follows_the_nodes_election_timeout_but_fits_the_deadline(
+    core, own_ms, timeout_ms, repeats_ms
+):
     world, client = client_of_slow_nodes(core, Settings(election_timeout_ms=own_ms))
     world.cut.add("~client")
     answer = read(client, world.now + 1000 * timeout_ms)
@@ -188,7 +190,7 @@ def test_a_client_waits_as_long_as_the_nodes_but_repeats_a_lost_request_in_time(
 
 
 @pytest.mark.slow
-def test_a_slow_query_runs_once_whatever_the_nodes_timeout(valkey_server, tmp_path):
+def test_slow_query_is_not_retried_if_the_node_has_a_long_election_timeout(valkey_server, tmp_path):
     class Reports(Sum):
         def query(self, seconds):
             runs.append(seconds)
@@ -203,9 +205,9 @@ def test_a_slow_query_runs_once_whatever_the_nodes_timeout(valkey_server, tmp_pa
 
 
 @pytest.mark.parametrize("peers", [["n1"], ["n1", "n2", "n3"]])
-def test_a_request_that_falls_into_the_founding_is_answered_promptly(tmp_path, peers):
+def test_request_dropped_during_bootstrap_is_retried_promptly(tmp_path, peers):
     def is_dropped(source, target, message):
-        """As a node drops a frame that was sent before the cluster had its id, and arrives after that."""
+        """Drop frames as a node does if they were sent before the cluster had its ID, but arrive afterwards."""
         return str(source).startswith("~") and not client._loop.discovery().cluster_id
 
     with Deployment(tmp_path, peers=peers, settings=Settings(election_timeout_ms=30_000)) as site:
@@ -217,13 +219,13 @@ def test_a_request_that_falls_into_the_founding_is_answered_promptly(tmp_path, p
 
 
 @pytest.mark.parametrize("peers", [["n1"], ["n1", "n2", "n3"]])
-def test_a_query_that_falls_into_the_founding_runs_once(tmp_path, peers):
+def test_query_sent_during_bootstrap_runs_only_once(tmp_path, peers):
     class Reports(Sum):
         def query(self, number):
             runs.append(number)
 
     def is_dropped(source, target, message):
-        """As if each query lasted until the founding is over."""
+        """Drop replies, as if each query lasted until the end of the bootstrap."""
         return str(target).startswith("~") and not site.nodes[source]._runtime.loop.cluster_id and bool(runs)
 
     runs = []
@@ -235,18 +237,18 @@ def test_a_query_that_falls_into_the_founding_runs_once(tmp_path, peers):
     assert runs == [0, 1, 2]
 
 
-def test_a_stale_read_needs_no_founded_cluster(tmp_path):
+def test_stale_read_works_before_the_cluster_has_bootstrapped(tmp_path):
     with Deployment(tmp_path) as site:
         site.cut = {"n2", "n3"}
         assert site.start("n1", "n2", "n3").client().read(None, 30, consistency="stale") == []
 
 
-def test_only_the_chosen_timeouts_of_a_redis_object_count():
+def test_socket_timeout_of_a_redis_object_is_used_only_if_it_is_not_the_default():
     assert parse(url_of(redis.Redis())).arguments["socket_timeout"] == 1
     assert parse(url_of(redis.Redis(socket_timeout=8))).arguments["socket_timeout"] == 8
 
 
-def test_a_group_in_place_of_the_url_gets_a_hint():
+def test_passing_a_group_name_as_the_url_suggests_the_group_argument():
     with pytest.raises(InvalidArgument, match=r"invalid transport URL.*group="):
         Client("primitives")
 
@@ -254,7 +256,7 @@ def test_a_group_in_place_of_the_url_gets_a_hint():
 def test_a_client_with_a_url_warns_once_of_the_key_file_that_it_ignores(nowhere, monkeypatch, caplog):
     environment._warn.cache_clear()
     Client(f"redis://{nowhere}").close()
-    monkeypatch.setenv("RAFTPLUG_KEY_FILE", "missing.key")  # To obey it would raise.
+    monkeypatch.setenv("RAFTPLUG_KEY_FILE", "missing.key")  # Reading this file would raise.
     Client(f"redis://{nowhere}", key="0" * 32).close()
     Client("memory://of-a-test").close()
     assert not caplog.messages

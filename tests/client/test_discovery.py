@@ -1,4 +1,4 @@
-"""Which cluster a new client chooses from the records of the directory."""
+"""Tests for `Discovery`, which chooses a client's cluster from the nodes' discovery records.  Times are in ms."""
 
 import pytest
 
@@ -22,7 +22,7 @@ def test_a_restored_cluster_is_chosen_before_its_first_election_unless_the_old_o
 
 
 @pytest.mark.parametrize("does_old_run", [False, True])
-def test_a_waiting_node_whose_clock_is_ahead_hides_no_cluster_that_renews_its_records(does_old_run):
+def test_waiting_node_with_a_fast_clock_does_not_hide_a_running_cluster(does_old_run):
     """Found by `raftplug sim --seed 20816007`."""
     old = {"id": "n1", "cluster": "1" * 32, "founded": OLD.hex(), "groups": ["a"], "leader": {"a": "n1"}, "at": 1_000}
     waiting = {"id": "n6", "cluster": "1" * 32, "groups": ["a"], "at": 900_000}
@@ -32,7 +32,7 @@ def test_a_waiting_node_whose_clock_is_ahead_hides_no_cluster_that_renews_its_re
     assert (discovery.cluster_id, [*discovery.nodes]) == ((OLD, ["n1"]) if does_old_run else (b"", ["n6"]))
 
 
-def test_a_client_that_waits_for_a_new_cluster_ignores_the_records_that_a_dead_one_left():
+def test_client_waiting_for_a_new_cluster_ignores_the_records_of_a_dead_cluster():
     dead = {"id": "n3", "cluster": "1" * 32, "founded": OLD.hex(), "groups": ["a"], "at": 1_000}
     new = {"id": "n1", "cluster": "2" * 32, "groups": ["a"], "at": 90_000, "claim": [False, 0, True, 1, ""]}
     discovery = Discovery("a", ())
@@ -65,7 +65,7 @@ LOST = {"paused_ms": 1_000, "resumed_ms": 3_500}
         pytest.param([record("n2", b"x" * 16, 4_000)], False, NEW, id="stranger"),
     ],
 )
-def test_a_client_returns_from_a_recovery_only_to_an_original_that_goes_on(then, has_answered, chosen):
+def test_client_returns_from_a_recovered_cluster_only_to_a_still_running_original(then, has_answered, chosen):
     discovery = Discovery("a", ())
     discovery.update([record("n2", OLD, 1_000)], lambda: True)
     discovery.update([record("n2", OLD, 1_000), RECOVERED], lambda: True)

@@ -1,4 +1,7 @@
-"""However a process ends, its clients work until then, finish their repairs, and refuse afterwards."""
+"""Tests for clients at process exit, for each way of exiting in `endings.ENDINGS`.
+
+Clients must work until the exit, finish their cleanup requests (*repairs*), and reject later calls.
+"""
 
 import os
 import subprocess
@@ -70,25 +73,25 @@ def check_what_is_left(ending, url):
 
 
 @pytest.mark.parametrize("ending", endings.ENDINGS)
-def test_clients_work_until_the_end_and_finish_their_repairs(url, ending):
+def test_clients_work_until_process_exit_and_finish_their_cleanup_requests(url, ending):
     end(ending, url)
     check_what_is_left(ending, url)
 
 
-def test_the_python_core_ends_likewise(tmp_path):
+def test_clients_work_until_exit_and_clean_up_on_the_python_core(tmp_path):
     with EmbeddedServer() as server, cluster_at(server.url, tmp_path):
         end("atexit", server.url, RAFTPLUG_CORE="python")
         check_what_is_left("atexit", server.url)
 
 
-def test_clients_end_likewise_over_tcp(tmp_path, monkeypatch):
+def test_clients_work_until_exit_and_clean_up_over_tcp(tmp_path, monkeypatch):
     monkeypatch.setenv("RAFTPLUG_CLUSTER_KEY", "k" * 32)
     with cluster_at(f"tcp://127.0.0.1:{free_ports(1)[0]}", tmp_path) as url:
         end("atexit", url)
         check_what_is_left("atexit", url)
 
 
-def test_a_process_ends_although_its_node_is_stopped_during_finalization(tmp_path):
+def test_process_exits_even_if_its_node_is_stopped_during_interpreter_finalization(tmp_path):
     program = """if True:
         import sys, raftplug
         def serve():
@@ -104,7 +107,7 @@ def test_a_process_ends_although_its_node_is_stopped_during_finalization(tmp_pat
 
 
 @pytest.mark.parametrize("ending", ["end of main", "async close"])
-def test_a_process_ends_although_its_repairs_get_no_answer(tmp_path, ending):
+def test_process_exits_even_if_its_cleanup_requests_get_no_response(tmp_path, ending):
     with EmbeddedServer() as server, cluster_at(server.url, tmp_path):
         try:
             end(ending, server.url, "outage", SERVER_PID=str(server.pid))

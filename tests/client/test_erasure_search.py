@@ -1,4 +1,4 @@
-"""The client of an erasure closes the sessions that it may, and reports every place and member that remains."""
+"""Tests for `erase`: which sessions it closes, and how it reports remaining data and unfinished members."""
 
 import os
 from unittest.mock import create_autospec
@@ -30,7 +30,7 @@ class Customer(raftplug.Replicated):
 
 @pytest.fixture
 def advance(monkeypatch):
-    """Gives every member's answer to a request, which is its own unless the test sets a `side_effect`."""
+    """Mock `Erasure.advance` on every member.  The real method runs unless the test sets a `side_effect`."""
     answer = create_autospec(Erasure.advance, side_effect=Erasure.advance)
     monkeypatch.setattr(Erasure, "advance", answer)
     return answer
@@ -49,7 +49,7 @@ def follower(site):
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("before", [0, 600_000])
-def test_a_text_is_found_in_the_first_and_the_last_piece_of_a_state(site, before):
+def test_erase_finds_the_string_in_the_first_or_last_snapshot_piece(site, before):
     site.client().propose(["move", "elsewhere"])
     site.client().propose(["move", os.urandom(before) + SECRET.encode()])
     report = erase(site.client(), ["absent", SECRET], TIMEOUT_S)
@@ -57,7 +57,7 @@ def test_a_text_is_found_in_the_first_and_the_last_piece_of_a_state(site, before
 
 
 @pytest.mark.slow
-def test_only_sessions_that_hold_the_text_and_have_no_name_are_closed(site):
+def test_erase_closes_only_anonymous_sessions_that_contain_the_string(site):
     with raftplug.Client(site.url, "a") as idle, raftplug.Client(site.url, "a", session="importer") as named:
         assert idle.propose(["move", SECRET]) == SECRET
         assert named.propose(["move", "elsewhere"], sequence=1) == SECRET
@@ -82,7 +82,7 @@ def test_a_member_that_is_down_is_reported_without_waiting_for_the_timeout(site)
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("timeout", "waited_s"), [(3, 3), (None, 30)])
-def test_a_leader_that_is_killed_during_the_search_is_not_awaited_for_long(site, monkeypatch, timeout, waited_s):
+def test_erase_fails_in_bounded_time_if_the_leader_dies_during_the_search(site, monkeypatch, timeout, waited_s):
     def kill_and_download(node, *arguments):
         site.kill(node)
         return Download(node, *arguments)
@@ -95,7 +95,7 @@ def test_a_leader_that_is_killed_during_the_search_is_not_awaited_for_long(site,
 
 
 @pytest.mark.slow
-def test_a_member_that_does_not_finish_in_time_is_reported_with_its_obstacle(site, advance):
+def test_erase_reports_why_a_member_did_not_finish_in_time(site, advance):
     advance.side_effect = lambda self, index, applied: "it is catching up" if index else None
     assert erase(site.client(), [SECRET], 2).nodes == dict.fromkeys(IDS, "it is catching up")
 
@@ -104,7 +104,7 @@ def test_a_member_that_does_not_finish_in_time_is_reported_with_its_obstacle(sit
 @pytest.mark.parametrize(
     ("refusal", "reason"), [("unknown request 17", "it needs raftplug 0.6.0 or later"), ("it has stopped",) * 2]
 )
-def test_a_leader_that_cannot_erase_is_named_before_any_snapshot(site, advance, refusal, reason):
+def test_erase_raises_naming_a_leader_that_cannot_erase(site, advance, refusal, reason):
     advance.side_effect = InvalidArgument(refusal)
     with pytest.raises(InvalidArgument, match=f"{site.nodes['n1'].leader} cannot erase: {reason}"):
         erase(site.client(), [SECRET], TIMEOUT_S)

@@ -1,4 +1,4 @@
-"""`raftplug.facade`: one generator, two public forms."""
+"""Tests for `raftplug.facade`, whose `sync` and `coroutine` turn a generator into a blocking and an async method."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def done(value: Any) -> Future:
 
 
 @pytest.mark.parametrize("run", [run_sync, run_async])
-def test_a_generator_gets_results_and_errors_at_its_yield(run: Callable[..., Any]) -> None:
+def test_wrapped_generator_receives_future_results_and_errors_at_its_yield(run: Callable[..., Any]) -> None:
     later = Future()
     thread = threading.Timer(0.05, later.set_result, [10])
     thread.start()
@@ -75,7 +75,7 @@ def test_a_generator_gets_results_and_errors_at_its_yield(run: Callable[..., Any
         run([])
 
 
-def test_a_cancelled_await_raises_at_the_yield() -> None:
+def test_cancelling_the_coroutine_raises_cancelled_error_inside_the_generator() -> None:
     calls = AsyncCalls(Future())
 
     async def cancel() -> None:
@@ -89,7 +89,7 @@ def test_a_cancelled_await_raises_at_the_yield() -> None:
     assert calls.seen == [asyncio.CancelledError]
 
 
-def test_where_a_thread_must_not_wait_nothing_begins(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sync_wrapper_raises_before_starting_on_a_thread_that_must_not_block(monkeypatch: pytest.MonkeyPatch) -> None:
     def add() -> Steps[None]:
         raise AssertionError("it began")
         yield
@@ -99,7 +99,7 @@ def test_where_a_thread_must_not_wait_nothing_begins(monkeypatch: pytest.MonkeyP
         sync(add)()
 
 
-def test_both_forms_show_the_signature_and_the_docstring_of_a_plain_method() -> None:
+def test_sync_and_coroutine_wrappers_keep_the_signature_and_docstring() -> None:
     for form, prefix in ((Calls.sum, ""), (AsyncCalls.sum, "async ")):
         shown = pydoc.plain(pydoc.render_doc(form)).replace("'int'", "int")  # Python 3.14 omits the quotes.
         assert f"{prefix}sum(self, first: int, *, last: int = 0) -> int\n    Add the results" in shown
@@ -108,7 +108,7 @@ def test_both_forms_show_the_signature_and_the_docstring_of_a_plain_method() -> 
     assert inspect.iscoroutinefunction(AsyncCalls.sum)
 
 
-def test_the_type_of_the_result_is_found_in_every_spelling() -> None:
+def test_sync_wrapper_extracts_the_return_type_from_every_annotation_style() -> None:
     def steps() -> Any:
         yield
 

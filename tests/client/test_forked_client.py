@@ -1,4 +1,4 @@
-"""A client that was made before a fork works in the child, and so do the plugins' objects; the parent's stay intact."""
+"""Tests that clients and plugin objects created before a fork work in the child, and stay intact in the parent."""
 
 import asyncio
 import os
@@ -87,7 +87,7 @@ def connect_without_imports(url):
 
 @other_core_is_slow
 @pytest.mark.slow
-def test_the_threads_of_a_client_import_nothing(core, valkey_server):
+def test_client_background_threads_import_no_modules(core, valkey_server):
     story(core, connect_without_imports, valkey_server.url)
 
 
@@ -101,7 +101,7 @@ def use_what_cannot_be_reopened(url):
 
 @other_core_is_slow
 @pytest.mark.slow
-def test_a_named_session_and_a_transport_inside_the_process_are_refused_in_a_child(core, valkey_server):
+def test_client_with_a_named_session_or_in_process_transport_raises_in_a_forked_child(core, valkey_server):
     story(core, use_what_cannot_be_reopened, valkey_server.url)
 
 
@@ -197,5 +197,5 @@ def use_sqlite(url, data_dir):
 
 @pytest.mark.parametrize("use", [use_kv, use_primitives, use_queue, use_sqlite])
 @pytest.mark.slow
-def test_the_objects_of_a_plugin_work_in_a_child_and_leave_the_parent_what_it_holds(core, valkey_server, tmp_path, use):
+def test_plugin_objects_work_in_a_child_without_releasing_the_parents_resources(core, valkey_server, tmp_path, use):
     story(core, use, valkey_server.url, tmp_path / "n1")

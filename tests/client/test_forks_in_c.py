@@ -1,4 +1,4 @@
-"""A fork that runs none of Python's hooks is noticed at the first use of an object, whichever that is."""
+"""Tests for forks made in C, which run no Python fork hooks.  The first use of any object must detect the fork."""
 
 import contextlib
 import ctypes
@@ -29,7 +29,7 @@ PURE = SimpleNamespace(name="python")
 
 
 def follow_forks(kind):
-    """In a process without other threads, so that the interpreter needs no repair."""
+    """Runs in a process without other threads, so the interpreter needs no reinitialization after a fork."""
     if kind == "pid":
         forks.mark = bytearray(1)
     fork, calls = ctypes.PyDLL(None).fork, []
@@ -61,7 +61,7 @@ def follow_forks(kind):
 
 
 @pytest.mark.parametrize("kind", ["page", "pid"])
-def test_the_hooks_run_once_in_each_child_also_among_threads_and_after_a_signal(kind):
+def test_fork_hooks_run_once_per_child_even_with_threads_or_an_interrupting_signal(kind):
     story(PURE, follow_forks, kind)
 
 
@@ -121,7 +121,7 @@ def use_each_first(url, data_dir):
         assert held.release() and db.execute("select a from t").fetchall() == [(1,)] and not pending.done()
 
 
-def test_any_use_may_be_the_first_in_a_child_and_the_parent_keeps_what_it_holds(valkey_server, tmp_path):
+def test_any_first_call_after_a_c_fork_is_safe_and_the_parent_keeps_its_resources(valkey_server, tmp_path):
     story(PURE, use_each_first, valkey_server.url, tmp_path / "n1")
 
 

@@ -1,4 +1,4 @@
-"""A client in a process that gevent has patched."""
+"""Tests for clients in a process that gevent has monkey-patched."""
 
 import os
 import subprocess
@@ -90,7 +90,7 @@ def test_greenlets_share_a_client(core):
 @pytest.mark.process
 @pytest.mark.slow
 @pytest.mark.parametrize("process", ["same", "forked"])
-def test_clients_work_and_make_spans_if_the_process_is_patched_after_the_import(process):
+def test_clients_work_and_emit_spans_if_gevent_patches_after_the_import(process):
     with EmbeddedServer() as server, ThreeNodes(Sum, url=server.url) as three:
         command = [sys.executable, "-c", PATCHED_LATE, three.url, process]
         assert subprocess.check_output(command, text=True, timeout=60) == "10 10\n"
@@ -99,7 +99,7 @@ def test_clients_work_and_make_spans_if_the_process_is_patched_after_the_import(
 @pytest.mark.server
 @pytest.mark.process
 @pytest.mark.slow
-def test_no_greenlet_of_the_parent_runs_on_in_a_forked_child():
+def test_parent_greenlets_do_not_keep_running_in_a_forked_child():
     pytest.importorskip("raftplug_kv")
     with EmbeddedServer() as server, ThreeNodes("kv", url=server.url) as three:
         command = [sys.executable, "-W", "ignore::DeprecationWarning", "-c", FORKING, three.url]

@@ -1,4 +1,4 @@
-"""An asyncio caller runs the loop of its client while it makes one request at a time."""
+"""Tests for the *loan*: an asyncio caller that makes one request at a time runs the client loop in its own thread."""
 
 import asyncio
 import select
@@ -42,7 +42,7 @@ def client(url, monkeypatch):
 
 
 def run(main):
-    """Not in the main thread, where pytest has signal handlers."""
+    """Run the coroutine outside the main thread, because pytest has signal handlers there."""
     with ThreadPoolExecutor(1) as pool:
         return pool.submit(asyncio.run, main).result()
 
@@ -52,7 +52,7 @@ def add(client):
 
 
 async def borrow(client):
-    """Add until this thread reads a reply itself; returns the total."""
+    """Call `add` until this thread reads a reply itself, and return the total."""
     for _ in range(2_000):
         readers = []
         future = add(client)
@@ -65,12 +65,12 @@ async def borrow(client):
 
 
 @pytest.mark.slow
-def test_one_event_loop_after_another_borrows_and_blocking_calls_work_between(client):
+def test_successive_event_loops_borrow_the_client_loop_between_blocking_calls(client):
     for _ in range(3):
         assert run(borrow(client)) + 1 == client.propose(["add"], 60)
 
 
-def test_a_borrower_that_blocks_gets_its_reply(client):
+def test_event_loop_that_blocks_after_borrowing_the_client_loop_still_gets_its_reply(client):
     async def main():
         assert await borrow(client) + 1 == add(client).result()
         assert client._runner.loan._borrower is None
@@ -81,7 +81,7 @@ def test_a_borrower_that_blocks_gets_its_reply(client):
     run(main())
 
 
-def test_tasks_and_threads_beside_a_borrower_each_get_their_own_result(client):
+def test_concurrent_tasks_and_threads_get_distinct_results_while_the_client_loop_is_lent(client):
     async def main():
         for _ in range(5):
             total = await borrow(client)
@@ -92,7 +92,7 @@ def test_tasks_and_threads_beside_a_borrower_each_get_their_own_result(client):
     run(main())
 
 
-def test_a_transport_error_in_a_borrowed_turn_ends_only_the_pending_request(client, monkeypatch):
+def test_transport_error_while_the_client_loop_is_lent_fails_only_the_pending_request(client, monkeypatch):
     def fail(*_):
         raise OSError("broken")
 
@@ -107,7 +107,7 @@ def test_a_transport_error_in_a_borrowed_turn_ends_only_the_pending_request(clie
     run(main())
 
 
-def test_closing_during_a_loan_ends_the_request_and_frees_the_descriptor(client):
+def test_close_while_the_client_loop_is_lent_ends_the_request_and_closes_the_epoll(client):
     async def main():
         await borrow(client)
         epoll, future = client._runner.loan._epoll, add(client)
@@ -121,7 +121,7 @@ def test_closing_during_a_loan_ends_the_request_and_frees_the_descriptor(client)
     run(main())
 
 
-def test_no_turn_runs_where_a_signal_handler_could_interrupt_it(client):
+def test_client_loop_is_not_lent_to_a_main_thread_with_signal_handlers(client):
     async def main():
         for _ in range(30):
             await add(client)

@@ -1,4 +1,4 @@
-"""A lease that is lost is logged, and one that its owner has ended is not."""
+"""Tests that a lost lease is logged, but a lease that its owner ended is not."""
 
 import pytest
 from raftplug_kv import KV
@@ -23,7 +23,7 @@ def test_only_a_lease_that_another_client_has_revoked_is_logged(caplog):
     assert losses(caplog) == [f"this process has lost lease {lost.id}: its lease has ended"]
 
 
-def test_only_a_job_whose_reservation_ran_out_is_logged(caplog):
+def test_job_is_logged_as_lost_only_if_its_reservation_expired(caplog):
     with VirtualCluster("queue") as cluster:
         jobs = Jobs(cluster.client, "mail")
         for body in "ab":

@@ -1,4 +1,4 @@
-"""Many clients that wait for the same change."""
+"""Tests for many clients that watch the same key."""
 
 import contextlib
 import subprocess
@@ -13,12 +13,12 @@ from support.servers import valkey_server as valkey_server
 from support.waiting import PATIENCE_S
 
 
-def test_watchers_that_began_together_do_not_repeat_their_requests_together(tmp_path):
+def test_watchers_started_together_spread_their_repeated_requests_over_time(tmp_path):
     def note(source, target, frame):
         if str(source).startswith("~") and b"watched" in frame:
             requests[int(site.clock.monotonic() * 4)] += 1
 
-    requests = Counter()  # In each quarter of a second.
+    requests = Counter()  # The number of requests in each quarter of a second.
     with Deployment(tmp_path, {"a": "kv"}, peers=["n1"]) as site, contextlib.ExitStack() as stack:
         site.start("n1").sleep(2)
         for _ in range(40):
@@ -54,7 +54,7 @@ reach_all(b"%d" % os.getpid())
 
 @pytest.mark.slow
 @pytest.mark.process
-def test_a_process_with_many_clients_forks_and_exits(valkey_server, tmp_path):
+def test_watches_of_many_clients_work_across_a_fork_and_the_process_exits(valkey_server, tmp_path):
     words = [sys.executable, "-c", PROGRAM, valkey_server.url, tmp_path]
     done = subprocess.run(words, capture_output=True, text=True, timeout=PATIENCE_S)
     assert (done.returncode, done.stdout.split()) == (0, ["40"] * 3), done.stderr

@@ -1,4 +1,7 @@
-"""The commands for a whole cluster, where group a is on n1-n3 and group b on n4-n6."""
+"""Tests for the `members`, `groups`, `backup` and `status` commands in a cluster with several groups.
+
+In the fixture `three`, groups a and b are both on n1-n3.  In `six`, group b has moved to n4-n6.
+"""
 
 import json
 
@@ -52,7 +55,7 @@ def six(three):
 
 
 @pytest.mark.slow
-def test_a_node_is_added_only_to_the_groups_that_it_runs(six):
+def test_members_add_adds_a_node_only_to_the_groups_that_it_runs(six):
     assert "n7 is not running" in succeeded(run(six, "members add n7 --timeout 2 --dry-run")).stderr
     join(six, "n7", ["b", "typo"])
     assert "n7 does not run a" in succeeded(run(six, "members add n7 --group a --dry-run")).stderr
@@ -62,7 +65,7 @@ def test_a_node_is_added_only_to_the_groups_that_it_runs(six):
 
 
 @pytest.mark.slow
-def test_an_addition_to_some_groups_is_finished_in_the_others(six):
+def test_members_add_completes_an_earlier_add_to_only_some_groups(six):
     join(six, "n7", "ab")
     succeeded(run(six, "members add n7 --group a"))
     six.sleep(4)
@@ -71,7 +74,7 @@ def test_an_addition_to_some_groups_is_finished_in_the_others(six):
 
 
 @pytest.mark.slow
-def test_a_removal_or_replacement_leaves_the_other_groups_alone(six):
+def test_members_remove_and_replace_do_not_affect_groups_without_that_member(six):
     join(six, "n7", "b")
     for line in ("replace n4 n7", "replace n4 n7", "replace n5 n5", "remove n5", "remove n5"):
         assert "n6" in json.loads(succeeded(run(six, f"members {line} --json")).stdout)["voters"]
@@ -80,7 +83,7 @@ def test_a_removal_or_replacement_leaves_the_other_groups_alone(six):
 
 
 @pytest.mark.slow
-def test_a_replacement_that_one_group_refuses_changes_none(three):
+def test_members_replace_changes_no_group_if_any_group_rejects_it(three):
     join(three, "n4", "a")
     refused(run(three, "members replace n1 n4"), 2, "n4 does not run b")
     join(three, "n5", "ab")
@@ -90,7 +93,7 @@ def test_a_replacement_that_one_group_refuses_changes_none(three):
 
 
 @pytest.mark.slow
-def test_the_list_and_a_backup_cover_all_nodes(six):
+def test_groups_list_and_backup_cover_groups_on_different_nodes(six):
     assert list(backed_up(six)[0]) == ["a", "b"]
     assert list(backed_up(six, "--id n4")[0]) == ["b"]
     rows = json.loads(succeeded(run(six, "groups list --json")).stdout)["groups"]
@@ -104,7 +107,7 @@ def test_the_list_and_a_backup_cover_all_nodes(six):
 @pytest.mark.slow
 @pytest.mark.parametrize("options", ["--stale", "--stale --id n3"])
 @pytest.mark.parametrize("restarts", [False, True])
-def test_a_survivor_is_backed_up_with_all_that_it_has_applied(three, options, restarts):
+def test_stale_backup_of_a_surviving_node_includes_all_its_applied_entries(three, options, restarts):
     three.client().snapshot("n3")
     three.client().propose(2)
     three.sleep(1)
@@ -118,8 +121,8 @@ def test_a_survivor_is_backed_up_with_all_that_it_has_applied(three, options, re
 
 
 @pytest.mark.slow
-def test_a_group_with_two_logs_passes_neither_a_backup_nor_a_status(six, monkeypatch):
-    def found(self, group):  # As in release 0.3.0, each side founds it on its own first group.
+def test_group_bootstrapped_twice_makes_backup_warn_and_status_fail(six, monkeypatch):
+    def found(self, group):  # As in release 0.3.0, each side bootstraps with its first group's members.
         driver, members = self._drivers[group], self._drivers[self._known.first_groups[0]].raft.configuration
         self._mark_ready(driver)
         driver.raft.set_configuration(self._known.decode_members(initial_members.encode_members(members, {})))
@@ -138,7 +141,7 @@ def test_a_group_with_two_logs_passes_neither_a_backup_nor_a_status(six, monkeyp
 
 
 @pytest.mark.slow
-def test_late_frames_of_a_moved_group_are_no_problem_unless_they_go_on(three):
+def test_frames_for_a_group_that_left_the_node_are_reported_only_if_they_keep_arriving(three):
     client = three.client("b")
     client.transfer_leadership("n3")
     client.change_members("remove", "n3")
@@ -152,13 +155,13 @@ def test_late_frames_of_a_moved_group_are_no_problem_unless_they_go_on(three):
 
 
 @pytest.mark.slow
-def test_a_command_for_one_group_names_the_groups_if_none_is_given(three):
+def test_single_group_command_without_a_group_option_fails_and_lists_the_groups(three):
     for line in ("list", "promote n1", "demote n1", "transfer"):
         refused(run(three, f"members {line}"), 1, "--group", "a, b")
 
 
 @pytest.mark.slow
-def test_a_command_waits_its_whole_timeout_for_the_default_group(three):
+def test_members_list_waits_for_a_default_group_that_starts_late(three):
     def start_late():
         three.clock.sleep(5)
         three.start("n9", peers=["n9"], groups={"default": Ledger})
@@ -167,7 +170,7 @@ def test_a_command_waits_its_whole_timeout_for_the_default_group(three):
     assert "n9" in succeeded(run(three, "members list --timeout 20")).stdout
 
 
-def test_a_moved_group_hides_no_other_refusal(three):
+def test_other_refused_frames_are_still_reported_after_a_group_left_the_node(three):
     three.client("b").change_members("remove", "n3")
     three.sleep(1)
     three.nodes["n3"]._loop.refusals.add("a frame whose sequence is far ahead")
@@ -175,7 +178,7 @@ def test_a_moved_group_hides_no_other_refusal(three):
 
 
 @pytest.mark.slow
-def test_the_other_groups_are_shown_while_the_first_is_down(six, monkeypatch):
+def test_status_all_groups_shows_the_other_groups_while_the_first_is_down(six, monkeypatch):
     monkeypatch.setattr("raftplug.cli.status_search.time", six.clock)
     for id in A:
         six.kill(id)
@@ -184,7 +187,7 @@ def test_the_other_groups_are_shown_while_the_first_is_down(six, monkeypatch):
     assert (done.returncode, states) == (1, {"a": "no quorum", "b": "ok"})
 
 
-def test_a_backup_from_a_dead_node_names_it(three):
+def test_stale_backup_from_a_dead_node_fails_and_names_the_node(three):
     three.kill("n2")
     refused(run(three, f"backup {three.root / 'file'} --stale --id n2 --timeout 2"), 1, "n2 did not answer")
 
@@ -198,6 +201,6 @@ def test_a_backup_says_that_it_waits_for_a_leader_only_if_there_is_none(three):
 
 
 @pytest.mark.slow
-def test_a_removal_says_that_the_node_had_left_already(six):
+def test_members_remove_reports_that_the_node_had_already_left_a_group(six):
     six.stop(*A)
     assert "n3 had already left b" in succeeded(run(six, "members remove n3")).stderr

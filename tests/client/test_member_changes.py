@@ -1,4 +1,4 @@
-"""The requests that a client makes to change or replace a member, against a scripted leader on a fake clock."""
+"""Tests for the requests that `change_members` sends, against a scripted leader on a fake clock."""
 
 import math
 from types import SimpleNamespace
@@ -15,7 +15,7 @@ def members(voters="abc", outgoing="", learners="", joining="", witnesses=""):
 
 
 class Script:
-    """Answers with the given members, or raises the given errors, one after another.  The last one is repeated."""
+    """A leader that returns the given memberships, or raises the given errors, in order.  The last answer repeats."""
 
     def __init__(self, *answers):
         self.answers, self.now, self.asked, self.timeouts = list(answers), 0.0, [], []
@@ -57,7 +57,7 @@ def test_bad_arguments_are_refused_before_any_request(arguments, text):
 
 
 @pytest.mark.parametrize(("action", "witnesses"), [("add", ""), ("witness", "c")])
-def test_the_old_member_leaves_only_when_the_new_one_votes_in_its_role(action, witnesses):
+def test_replace_removes_the_old_member_only_after_the_new_member_votes_in_the_same_role(action, witnesses):
     before, joining = members(witnesses=witnesses), members(learners="d", joining="d")
     joint, both, after = members("abcd", outgoing="abc"), members("abcd"), members("abd")
     script = Script(before, before, joining, joining, joint, both, both, after)
@@ -66,7 +66,7 @@ def test_the_old_member_leaves_only_when_the_new_one_votes_in_its_role(action, w
     assert min(script.timeouts) > 9, "each request may take all the time that is left"
 
 
-def test_a_new_member_that_never_catches_up_removes_nobody():
+def test_replace_keeps_the_old_member_if_the_new_member_never_catches_up():
     script = Script(members(learners="d", joining="d"))
     with pytest.raises(Unconfirmed, match="caught up"):
         script.admin.change_members("replace", "c", "d", timeout=0.1)
@@ -74,13 +74,13 @@ def test_a_new_member_that_never_catches_up_removes_nobody():
     assert min(script.timeouts) == 0.05, "the last look at the members has time for an answer"
 
 
-def test_a_replacement_that_was_made_already_changes_nothing():
+def test_repeating_a_completed_replace_changes_nothing():
     script = Script(members("abd"))
     assert script.replace("c", "d") == members("abd") and not script.changes()
 
 
 @pytest.mark.parametrize(("old", "new"), [("x", "d"), ("l", "a"), ("l", "d")])
-def test_only_a_voter_is_replaced_by_another_id(old, new):
+def test_replace_with_another_id_is_rejected_if_the_old_member_is_not_a_voter(old, new):
     script = Script(members(learners="l"))
     with pytest.raises(InvalidArgument, match="voter"):
         script.replace(old, new)
@@ -88,7 +88,7 @@ def test_only_a_voter_is_replaced_by_another_id(old, new):
 
 
 @pytest.mark.parametrize("joining", [[1], []])
-def test_a_replacement_under_the_same_id_waits_only_for_a_voter(joining):
+def test_replace_under_the_same_id_waits_for_promotion_only_if_the_member_was_a_voter(joining):
     renewed, voting = members("ab", learners=[1], joining=joining), members(["a", "b", 1])
     script = Script(voting, renewed, renewed, voting)
     assert script.replace(1, "1") == (voting if joining else renewed) and script.changes() == [("renew", 1)]
@@ -102,7 +102,7 @@ def test_a_refused_change_is_repeated_for_the_newer_configuration():
 
 
 @pytest.mark.parametrize(("action", "error"), [("known", Unavailable), ("remove", Unconfirmed)])
-def test_only_a_change_without_an_answer_is_unconfirmed(action, error):
+def test_unanswered_request_raises_unconfirmed_only_if_it_changes_the_membership(action, error):
     with pytest.raises(Unavailable) as raised:
         Script(members(), Unavailable("no leader")).admin.change_members(action, "c")
     assert type(raised.value) is error
@@ -114,6 +114,6 @@ def test_no_request_has_a_negative_timeout():
     assert script.timeouts == [0.01, 0.01, 0, 0]
 
 
-def test_a_timeout_of_a_new_member_says_how_to_remove_a_mistyped_id():
+def test_replace_timeout_error_explains_how_to_remove_a_mistyped_id():
     with pytest.raises(Unconfirmed, match=r"`raftplug members remove d`.*\w$"):
         Script(members(learners="d", joining="d")).admin.change_members("replace", "c", "d", timeout=0.1)

@@ -1,4 +1,4 @@
-"""What a new client waits for before its first write."""
+"""Tests for the latency of a new client's first write."""
 
 from raftplug import codec
 from raftplug._base.constants import NEVER
@@ -13,7 +13,7 @@ def write(client, deadline_us=NEVER):
     return future
 
 
-def test_a_new_client_waits_no_longer_after_nodes_forgot_others(core, monkeypatch):
+def test_first_write_of_a_new_client_is_not_delayed_after_nodes_forget_older_clients(core, monkeypatch):
     monkeypatch.setattr(incarnations, "_CLIENTS_REMEMBERED", 2)
     world = World(core)
     world.elect()

@@ -1,4 +1,7 @@
-"""A client judges from the nodes' problems, so it also judges nodes that send no judgement, as those of 0.4.0."""
+"""Tests for the status field `obstacle`, which says why a group cannot accept writes.
+
+The client derives it from the nodes' problems, so it also works for nodes that send no obstacle, such as 0.4.0's.
+"""
 
 import pytest
 
@@ -46,7 +49,7 @@ def answer(id, code, down):
         ({1: "entry_held"}, "entry_held"),
     ],
 )
-def test_the_shown_group_and_the_others_are_judged_alike(troubles, expected):
+def test_merge_status_judges_availability_alike_for_the_requested_and_other_groups(troubles, expected):
     down = {id for id, code in troubles.items() if code == "down"}
     status = merge_status("g", {id: answer(id, troubles.get(id), down) for id in VOTERS if id not in down}, down)
     assert (status["obstacle"] or {}).get("code") == expected
@@ -59,7 +62,7 @@ def test_the_headline_and_the_table_of_groups_count_the_same_voters(code):
     assert status["groups"][0]["up"] == status["quorum"]["reachable"] == 3 - (code == "group_failed")
 
 
-def test_the_leader_is_believed_if_it_misses_voters_that_the_client_hears():
+def test_merge_status_keeps_the_leaders_no_quorum_report_even_if_all_voters_respond():
     rows = {id: answer(id, None, ()) for id in VOTERS}
     rows[1]["obstacle"] = Problem("no_quorum", "no quorum").plain()
     rows[1]["overview"]["rows"][0][1] = "no quorum"
@@ -67,6 +70,6 @@ def test_the_leader_is_believed_if_it_misses_voters_that_the_client_hears():
     assert status["obstacle"] == rows[1]["obstacle"] and unavailable(status) == ["other"]
 
 
-def test_a_client_that_does_not_reach_the_leader_cannot_write():
+def test_merge_status_reports_node_unreachable_if_the_client_cannot_reach_the_leader():
     status = merge_status("g", {id: answer(id, None, ()) for id in (2, 3)}, {1})
     assert (status["leader"], status["obstacle"]["code"]) == (1, "node_unreachable")

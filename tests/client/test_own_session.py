@@ -1,4 +1,4 @@
-"""The life of a caller's session, against real nodes."""
+"""Tests for the lifecycle of a client's or forwarding node's session, against real nodes."""
 
 import pytest
 
@@ -28,7 +28,7 @@ def node_in(directory):
     )
 
 
-def test_a_closed_client_frees_its_session_unless_it_has_a_name(tmp_path):
+def test_closing_a_client_frees_an_anonymous_session_but_keeps_a_named_session(tmp_path):
     with node_in(tmp_path / "n1"), Client(URL) as observer:
 
         def sessions():
@@ -42,7 +42,7 @@ def test_a_closed_client_frees_its_session_unless_it_has_a_name(tmp_path):
             assert named.propose(["add"], 60, sequence=1) == 1
 
 
-def test_a_forwarding_node_goes_on_after_an_eviction(core):
+def test_follower_keeps_forwarding_proposals_after_its_session_is_evicted(core):
     world = World(core, settings=Settings(max_sessions=1))
     followers = sorted(set(IDS) - {world.elect()})
     assert [world.result(world.propose(id, {"add": 1})) for id in followers * 3] == [1, 2, 3, 4, 5, 6]

@@ -1,4 +1,4 @@
-"""Codes and remedies of the problems in a status."""
+"""Tests for the problem codes and remedies in a status."""
 
 import copy
 
@@ -23,7 +23,7 @@ def test_plain_and_coded_problems_of_a_transport_reach_the_client(tmp_path, monk
     url = "memory://problems"
     node = Node("n1", peers=["n1"], url=url, data_dir=tmp_path, state_machine=StoredSum, bootstrap=True)
     with node, Client(url) as client:
-        node.read(lambda _: None)  # It has elected itself.
+        node.read(lambda _: None)  # Wait until the node has elected itself.
         status = client.status()
         found.clear()
         assert codes(node.status()) == []
@@ -41,7 +41,7 @@ def test_a_problem_without_valid_details_keeps_its_text(details):
 @pytest.mark.parametrize(
     ("peers", "code"), [([], "node_silent"), ([[2, 9, True]], "node_down"), ([[2, 9, False]], "node_unreachable")]
 )
-def test_a_node_that_does_not_answer_has_a_code(peers, code):
+def test_unresponsive_node_is_reported_as_silent_down_or_unreachable_with_a_remedy(peers, code):
     rows = {id: {"voters": [1, 2, 3], "peers": peers, **columns([])} for id in (1, 3)}
     status = merge_status("g", rows, {2}, problems=[Problem("redis_error", "OOM")])
     row = codec.decode(codec.encode(status))["nodes"][1]

@@ -1,4 +1,7 @@
-"""A requester tells the truth about every call, whatever the network and the leaders do to its attempts."""
+"""Tests for `Requester`, which retries calls and must report their true outcomes despite network and leader faults.
+
+Every test runs on both cores.  `Wire` records the requests, and the test supplies the replies.
+"""
 
 from __future__ import annotations
 
@@ -57,7 +60,7 @@ def of_each_core(core: Any, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 class Wire:
-    """A requester whose requests are laid out on a table, and whose answers are written by hand."""
+    """A requester in virtual time.  Its requests are collected in `sent`, and the test writes the replies."""
 
     def __init__(self, nodes: tuple[Any, ...] = ("a", "b", "c"), leader: Any = "a", **options: Any) -> None:
         self.sent: list[tuple[Any, int, str, list[Any]]] = []
@@ -67,21 +70,21 @@ class Wire:
         self.requester.set_leader(leader)
         self.now = 0
 
-    known = True  # Whether requests are addressed to one life of their target.
+    known = True  # Whether requests are addressed to a single incarnation of their target.
 
     def _send(self, target: Any, body: bytes) -> bool:
         self.sent.append((target, *msgpack.unpackb(body)))
         return self.known
 
     def take(self, seconds: float = 0.0) -> list[tuple[Any, int, str, list[Any]]]:
-        """Let time pass, and return what was sent then."""
+        """Advance the time, and return the requests sent since the last call."""
         self.now += int(seconds * SECOND)
         self.requester.tick(self.now)
         sent, self.sent = self.sent, []
         return sent
 
     def open_session(self, session: int = SESSION) -> None:
-        """Answer the opening that the first write needs; that write is then sent."""
+        """Answer the "open" request that the first write triggers.  The next `take` sends that write."""
         sent = self.take()
         assert [op for _, _, op, _ in sent] == ["open"]
         self.requester.on_reply(*sent[0][:2], OK, session)
@@ -97,7 +100,7 @@ class Wire:
         return future
 
     def proposed(self, **options: Any) -> tuple[Future, Any, int]:
-        """A write whose first attempt is under way: its future, whom it was sent to, and the attempt's counter."""
+        """Send a write's first attempt, and return its future, its target and the attempt's counter."""
         future = self.propose(**options)
         self.open_session()
         ((target, counter, op, _),) = self.take()
@@ -110,7 +113,7 @@ def error_of(future: Future) -> BaseException | None:
     return future.exception(0)
 
 
-def test_the_first_write_opens_a_session_and_all_of_them_use_it_in_the_order_of_the_calls() -> None:
+def test_first_write_opens_a_session_and_writes_get_sequences_in_call_order() -> None:
     wire = Wire()
     futures = [wire.propose(number) for number in range(3)]
     wire.open_session()
@@ -125,7 +128,7 @@ def test_the_first_write_opens_a_session_and_all_of_them_use_it_in_the_order_of_
     assert wire.take()[0][3][:3] == [SESSION, 4, 4]  # Everything below 4 is finished.
 
 
-def test_calls_wait_for_others_while_more_are_under_way_but_not_for_long() -> None:
+def test_writes_are_held_briefly_for_batching_while_more_writes_are_in_flight() -> None:
     wire = Wire()
     first = [wire.propose(number) for number in range(4)]
     wire.open_session()
@@ -144,7 +147,7 @@ def test_calls_wait_for_others_while_more_are_under_way_but_not_for_long() -> No
     assert [op for _, _, op, _ in wire.take(GATHER_US / SECOND)] == ["propose"]
 
 
-def test_a_failure_of_the_machine_is_the_result() -> None:
+def test_state_machine_error_raises_transition_failed_or_query_failed() -> None:
     wire = Wire()
     future, target, counter = wire.proposed()
     wire.requester.on_reply(target, counter, FAILED, ["KeyError", "'x'"])
@@ -159,14 +162,14 @@ def test_a_failure_of_the_machine_is_the_result() -> None:
     assert (error.kind, error.message) == ("KeyError", "'x'")
 
 
-def test_a_transition_that_was_executed_before_ends_with_none() -> None:
+def test_already_executed_reply_resolves_the_write_with_none() -> None:
     wire = Wire()
     future, target, counter = wire.proposed()
     wire.requester.on_reply(target, counter, ALREADY, None)
     assert future.result(0) is None
 
 
-def test_a_hint_is_followed_at_once() -> None:
+def test_leader_hint_is_followed_immediately() -> None:
     wire = Wire()
     future, target, counter = wire.proposed()
     wire.requester.on_reply(target, counter, REFUSED_NOT_LEADER, "c")
@@ -177,7 +180,7 @@ def test_a_hint_is_followed_at_once() -> None:
     assert wire.requester.leader == "c"
 
 
-def test_two_nodes_that_point_at_each_other_are_not_asked_without_pause() -> None:
+def test_circular_leader_hints_cause_a_backoff() -> None:
     wire = Wire()
     future, target, counter = wire.proposed()
     asked = 0
@@ -190,7 +193,7 @@ def test_two_nodes_that_point_at_each_other_are_not_asked_without_pause() -> Non
         ((target, counter, *_),) = sent
     assert asked == 3
     assert not future.done()
-    assert wire.take(1)  # After a pause it goes on.
+    assert wire.take(1)  # Retries continue after a pause.
 
 
 def test_without_a_hint_the_next_node_is_tried_after_a_pause() -> None:
@@ -213,7 +216,7 @@ def test_without_a_hint_the_next_node_is_tried_after_a_pause() -> None:
         (REFUSED_UNAVAILABLE, "no disk", Unavailable),
     ],
 )
-def test_a_write_that_was_only_ever_refused_certainly_did_not_happen(
+def test_write_whose_attempts_were_all_refused_fails_with_the_refusal_error(
     code: int, value: Any, error: type[RaftplugError]
 ) -> None:
     wire = Wire()
@@ -225,8 +228,8 @@ def test_a_write_that_was_only_ever_refused_certainly_did_not_happen(
     assert type(error_of(future)) is error
 
 
-def test_a_refusal_is_certain_only_if_no_later_process_of_that_id_can_take_the_request() -> None:
-    """Found by `raftplug sim`: a node refused, restarted, met the request again in its inbox, and led."""
+def test_refused_write_is_outcome_unknown_if_a_restarted_node_could_still_receive_it() -> None:
+    """Found by `raftplug sim`: a node refused, restarted, reread the request from its inbox, and became leader."""
     wire = Wire()
     wire.known = False
     future, target, counter = wire.proposed(seconds=3)
@@ -239,7 +242,7 @@ def test_a_refusal_is_certain_only_if_no_later_process_of_that_id_can_take_the_r
 
 @pytest.mark.parametrize("code", [REFUSED_NOT_LEADER, REFUSED_OVERLOADED, REFUSED_UNAVAILABLE, REFUSED_TOO_LARGE])
 @pytest.mark.parametrize("first", [None, UNKNOWN, 99])
-def test_once_an_attempt_is_unsettled_every_later_failure_is_outcome_unknown(code: int, first: int | None) -> None:
+def test_refusals_after_an_attempt_with_an_unknown_result_raise_outcome_unknown(code: int, first: int | None) -> None:
     wire = Wire()
     future, target, counter = wire.proposed(seconds=3)
     if first is not None:
@@ -253,7 +256,7 @@ def test_once_an_attempt_is_unsettled_every_later_failure_is_outcome_unknown(cod
     assert isinstance(error_of(future), OutcomeUnknown)
 
 
-def test_a_late_refusal_settles_the_attempt_that_it_answers() -> None:
+def test_late_refusal_of_an_earlier_attempt_prevents_outcome_unknown() -> None:
     wire = Wire()
     future, target, first = wire.proposed(seconds=3)
     sent = wire.take(1.6)
@@ -266,7 +269,7 @@ def test_a_late_refusal_settles_the_attempt_that_it_answers() -> None:
     assert isinstance(error_of(future), Overloaded)
 
 
-def test_a_late_result_is_as_good_as_an_early_one() -> None:
+def test_late_result_of_an_earlier_attempt_resolves_the_write() -> None:
     wire = Wire()
     future, target, first = wire.proposed()
     ((_, second, *_),) = wire.take(1.6)
@@ -276,7 +279,7 @@ def test_a_late_result_is_as_good_as_an_early_one() -> None:
     assert future.result(0) == 5
 
 
-def test_unknown_answers_are_asked_again_with_the_same_sequence() -> None:
+def test_write_is_retried_with_the_same_sequence_after_an_unknown_reply() -> None:
     wire = Wire()
     future, target, counter = wire.proposed()
     wire.requester.on_reply(target, counter, UNKNOWN, "stepped down")
@@ -298,7 +301,7 @@ def test_a_call_whose_timer_was_put_off_is_looked_at_again() -> None:
     assert isinstance(error_of(future), OutcomeUnknown)
 
 
-def test_an_old_refusal_does_not_disturb_the_attempt_under_way() -> None:
+def test_late_refusal_of_an_earlier_attempt_triggers_no_extra_retry() -> None:
     wire = Wire()
     _, target, first = wire.proposed()
     assert len(wire.take(1.6)) == 1
@@ -306,7 +309,7 @@ def test_an_old_refusal_does_not_disturb_the_attempt_under_way() -> None:
     assert wire.take() == []
 
 
-def test_writes_of_an_evicted_session_move_to_a_new_one_in_their_order() -> None:
+def test_writes_of_an_evicted_session_move_to_a_new_session_in_order() -> None:
     wire = Wire()
     futures = [wire.propose(number) for number in range(4)]
     wire.open_session()
@@ -324,7 +327,7 @@ def test_writes_of_an_evicted_session_move_to_a_new_one_in_their_order() -> None
     assert wire.requester.inspect().sent == 0
 
 
-def test_a_write_moves_once_all_attempts_met_the_eviction_and_keeps_its_deadline() -> None:
+def test_write_waits_for_a_new_session_until_its_deadline_if_all_attempts_saw_the_eviction() -> None:
     wire = Wire()
     future, *first = wire.proposed()
     (second,) = wire.take(1.6)
@@ -354,7 +357,7 @@ def test_only_an_anonymous_session_is_released(name, sequence, sent) -> None:
     assert [request[2:] for request in wire.take(60)] == sent
 
 
-def test_a_session_that_expired_behind_an_unsettled_attempt_is_outcome_unknown() -> None:
+def test_session_expiry_after_an_unanswered_attempt_raises_outcome_unknown() -> None:
     wire = Wire()
     future, _, _ = wire.proposed()
     ((target, counter, *_),) = wire.take(1.6)
@@ -383,7 +386,7 @@ def test_a_write_that_was_never_sent_is_unavailable() -> None:
     assert isinstance(error_of(read), Unavailable)
 
 
-def test_a_write_that_waits_for_its_session_ends_with_what_the_opening_met() -> None:
+def test_write_waiting_for_a_session_fails_with_the_error_of_the_open_request() -> None:
     wire = Wire()
     future = wire.propose(seconds=2)
     while not future.done():
@@ -394,7 +397,7 @@ def test_a_write_that_waits_for_its_session_ends_with_what_the_opening_met() -> 
     assert wire.requester.deadline() == NEVER  # The opening ends with the last write that needs it.
 
 
-def test_what_waits_is_sent_as_soon_as_a_node_is_known() -> None:
+def test_queued_requests_are_sent_as_soon_as_a_node_is_known() -> None:
     wire = Wire(nodes=(), leader=None)
     wire.propose()
     wire.read()
@@ -404,7 +407,7 @@ def test_what_waits_is_sent_as_soon_as_a_node_is_known() -> None:
     assert sorted(op for _, _, op, _ in wire.take()) == ["open", "read"]
 
 
-def test_a_new_leader_is_asked_at_once_for_what_the_old_one_left_unanswered() -> None:
+def test_unanswered_write_is_resent_to_a_new_leader_immediately() -> None:
     wire = Wire()
     wire.proposed()
     wire.take(0.2)
@@ -413,8 +416,8 @@ def test_a_new_leader_is_asked_at_once_for_what_the_old_one_left_unanswered() ->
     assert (target, op, args[:2]) == ("b", "propose", [SESSION, 1])
 
 
-def test_an_old_directory_takes_nobody_away_from_a_leader_that_answers() -> None:
-    """In a rolling restart who has just stopped may have led when the directory was read."""
+def test_suggest_leader_is_ignored_while_the_current_leader_responds() -> None:
+    """In a rolling restart, the discovery records may name a leader that has just stopped."""
     wire = Wire()
     _, target, counter = wire.proposed()
     wire.take(0.2)
@@ -426,8 +429,8 @@ def test_an_old_directory_takes_nobody_away_from_a_leader_that_answers() -> None
     assert {target for target, *_ in wire.take(0.1)} == {"b"}
 
 
-def test_quick_refusals_do_not_make_it_wait_longer_for_who_is_silent() -> None:
-    """A leader that hands over refuses, and who follows it does; then one of them is gone."""
+def test_quick_refusals_do_not_lengthen_the_retry_timeout_for_a_silent_node() -> None:
+    """During a leadership transfer, the leader and its followers refuse requests.  Then one of these nodes stops."""
     wire = Wire()
     _, target, counter = wire.proposed(seconds=60)
     for _ in range(10):
@@ -441,15 +444,15 @@ def test_quick_refusals_do_not_make_it_wait_longer_for_who_is_silent() -> None:
     assert sent[0][0] != target and wire.now - asked < SECOND
 
 
-def test_a_silent_node_is_left_for_the_next_one() -> None:
+def test_unanswered_write_is_retried_on_the_other_nodes_with_backoff() -> None:
     wire = Wire()
     wire.proposed(seconds=60)
     targets = [target for _ in range(200) for target, *_ in wire.take(0.1)]
     assert set(targets) == {"a", "b", "c"}
-    assert len(targets) < 15  # Its patience grows.
+    assert len(targets) < 15  # The retry timeout grows.
 
 
-def test_a_slow_node_that_answers_others_is_not_left() -> None:
+def test_retry_stays_with_a_slow_node_that_answers_other_requests() -> None:
     wire = Wire()
     wire.proposed()
     read = wire.read()
@@ -460,7 +463,7 @@ def test_a_slow_node_that_answers_others_is_not_left() -> None:
     assert target == "a"
 
 
-def test_a_hint_at_a_node_that_has_just_been_silent_is_not_followed_for_a_while() -> None:
+def test_leader_hint_to_a_recently_silent_node_is_ignored_for_a_while() -> None:
     wire = Wire()
     wire.proposed(seconds=60)
     ((target, counter, *_),) = wire.take(0.6)
@@ -475,7 +478,7 @@ def test_a_hint_at_a_node_that_has_just_been_silent_is_not_followed_for_a_while(
     assert wire.now >= 1.1 * SECOND
 
 
-def test_a_read_that_a_dead_leader_left_unanswered_goes_to_its_successor_at_once() -> None:
+def test_unanswered_read_is_resent_to_a_new_leader_immediately() -> None:
     wire = Wire()
     wire.proposed()
     wire.read()
@@ -485,13 +488,13 @@ def test_a_read_that_a_dead_leader_left_unanswered_goes_to_its_successor_at_once
     assert sorted((target, op) for target, _, op, _ in wire.take()) == [("b", "propose"), ("b", "read")]
 
 
-def test_an_answer_that_reveals_the_leader_brings_everything_else_there() -> None:
+def test_successful_reply_from_another_node_redirects_pending_writes_to_that_node() -> None:
     wire = Wire()
     wire.proposed(seconds=60)
     wire.propose(2, seconds=60)
     ((_, _, _, args),) = wire.take(0.1)
     late = args[1]
-    ((target, counter, *_),) = wire.take(0.45)  # The first is asked of the next node; the second waits for "a".
+    ((target, counter, *_),) = wire.take(0.45)  # The first write is retried on "b"; the second waits for "a".
     assert target == "b"
     wire.requester.on_reply(target, counter, OK, codec.encode(1))
     ((target, _, _, args),) = wire.take()
@@ -499,7 +502,7 @@ def test_an_answer_that_reveals_the_leader_brings_everything_else_there() -> Non
 
 
 @pytest.mark.slow
-def test_the_window_and_the_span_bound_what_is_under_way() -> None:
+def test_in_flight_writes_are_limited_in_count_and_in_sequence_span() -> None:
     wire = Wire()
     futures = [wire.propose(number, seconds=10_000) for number in range(WINDOW + 10)]
     wire.open_session()
@@ -517,12 +520,12 @@ def test_the_window_and_the_span_bound_what_is_under_way() -> None:
         futures += [wire.propose(number, seconds=10_000) for number in range(WINDOW)]
         others = [request for request in wire.take() if request[3][1] != 1]
         assert 0 < wire.requester.inspect().span <= SPAN
-    assert rounds > SPAN // WINDOW  # It stopped for the oldest alone.
+    assert rounds > SPAN // WINDOW  # Only the unanswered oldest write stopped the sending.
     wire.requester.on_reply(oldest[0], oldest[1], OK, codec.encode(None))
     assert wire.take()
 
 
-def test_too_many_calls_too_many_bytes_and_too_large_ones_are_refused_at_once() -> None:
+def test_calls_over_the_count_byte_or_size_limit_are_rejected_immediately() -> None:
     wire = Wire(settings=Settings(max_pending=2, max_transition_bytes=100, max_uncommitted_bytes=150))
     big = wire.propose(b"x" * 90)
     assert isinstance(error_of(wire.propose(b"x" * 90)), Overloaded)
@@ -537,7 +540,7 @@ def test_too_many_calls_too_many_bytes_and_too_large_ones_are_refused_at_once() 
 
 
 @pytest.mark.parametrize(("code", "error"), [(REFUSED_TOO_LARGE, TooLarge), (MALFORMED, InvalidArgument)])
-def test_what_would_be_refused_again_is_not_asked_again(code: int, error: type[RaftplugError]) -> None:
+def test_too_large_and_malformed_replies_fail_the_call_without_a_retry(code: int, error: type[RaftplugError]) -> None:
     wire = Wire()
     future, target, counter = wire.proposed()
     wire.requester.on_reply(target, counter, code, "no")
@@ -553,7 +556,7 @@ def test_what_would_be_refused_again_is_not_asked_again(code: int, error: type[R
     assert [type(error_of(future)) for future in futures] == [error, error]
 
 
-def test_a_read_is_asked_again_and_ends_as_unavailable() -> None:
+def test_refused_read_is_retried_until_it_raises_unavailable() -> None:
     wire = Wire()
     future = wire.read(seconds=3)
     asked = 0
@@ -565,7 +568,7 @@ def test_a_read_is_asked_again_and_ends_as_unavailable() -> None:
     assert type(error_of(future)) is Unavailable
 
 
-def test_a_question_for_one_node_goes_to_no_other() -> None:
+def test_request_addressed_to_one_node_is_never_retried_on_another() -> None:
     wire = Wire()
     future = Future()
     wire.requester.ask(ShowStatus(), future, 5 * SECOND, to="b")
@@ -575,12 +578,12 @@ def test_a_question_for_one_node_goes_to_no_other() -> None:
     assert isinstance(error_of(future), Unavailable)
 
 
-def test_closing_ends_everything_truthfully_and_what_comes_later_too() -> None:
+def test_close_fails_sent_writes_with_outcome_unknown_and_other_calls_with_unavailable() -> None:
     wire = Wire()
     sent, _, _ = wire.proposed()
     wire.requester.set_leader(None)
     read, queued = wire.read(), []
-    sent.add_done_callback(lambda _: queued.append(wire.propose()))  # A callback that asks again meets a closed door.
+    sent.add_done_callback(lambda _: queued.append(wire.propose()))  # A callback that proposes again is rejected.
     wire.requester.close("the client was closed")
     assert isinstance(error_of(sent), OutcomeUnknown)
     assert isinstance(error_of(read), Unavailable)
@@ -603,7 +606,7 @@ def test_closing_ends_everything_truthfully_and_what_comes_later_too() -> None:
         (True, None),
     ],
 )
-def test_an_answer_that_makes_no_sense_is_no_answer(code: Any, value: Any) -> None:
+def test_malformed_reply_does_not_resolve_the_write(code: Any, value: Any) -> None:
     wire = Wire()
     future, target, counter = wire.proposed()
     wire.requester.on_reply(target, counter, code, value)
@@ -614,7 +617,7 @@ def test_an_answer_that_makes_no_sense_is_no_answer(code: Any, value: Any) -> No
     assert future.result(0) is None
 
 
-def test_a_hint_that_makes_no_sense_is_no_hint() -> None:
+def test_malformed_leader_hint_is_ignored() -> None:
     for hint in ([], -1, 2**64, {"a": 1}, True):
         wire = Wire()
         future, target, counter = wire.proposed()
@@ -645,18 +648,18 @@ def test_memory_does_not_grow_with_calls_that_ended() -> None:
     assert len(wire.requester.inspect().counters) == 1
 
 
-def test_calls_that_ended_all_at_once_leave_little_behind() -> None:
+def test_timers_are_pruned_after_many_calls_finish_together() -> None:
     wire = Wire()
     futures = [wire.propose(number, seconds=10_000) for number in range(WINDOW)]
     wire.open_session()
     for target, counter, *_ in wire.take():
         wire.requester.on_reply(target, counter, OK, codec.encode(1))
     assert all(future.done() for future in futures)
-    wire.take(0.1)  # Nothing is under way any more.
+    wire.take(0.1)  # Nothing is in flight any more.
     assert wire.requester.inspect().timers <= 200
 
 
-def test_a_call_without_a_deadline_keeps_few_counters() -> None:
+def test_call_without_a_deadline_tracks_a_bounded_number_of_attempts() -> None:
     wire = Wire()
     future = Future()
     wire.requester.propose(b"\xc0", future, LIMIT)
@@ -674,7 +677,7 @@ def test_a_call_without_a_deadline_keeps_few_counters() -> None:
 # -- sessions with a name ----------------------------------------------------------------------------------------------
 
 
-def test_a_sequence_and_a_name_belong_together() -> None:
+def test_sequence_requires_a_named_session_and_a_named_session_requires_a_valid_sequence() -> None:
     assert isinstance(error_of(Wire().propose(sequence=1)), InvalidArgument)
     for sequence in (None, 0, -1, True, 2**63, "1"):
         assert isinstance(error_of(Wire(name="job").propose(sequence=sequence)), InvalidArgument)
@@ -682,7 +685,7 @@ def test_a_sequence_and_a_name_belong_together() -> None:
         Wire(name="x" * 300)
 
 
-def test_a_named_watermark_never_passes_what_the_caller_may_come_back_with() -> None:
+def test_named_session_watermark_never_passes_a_sequence_that_the_caller_may_retry() -> None:
     wire = Wire(name="job")
     futures = [wire.propose(number, seconds=3, sequence=number) for number in (1, 2, 3, 4)]
     ((target, counter, op, args),) = wire.take()
@@ -697,7 +700,7 @@ def test_a_named_watermark_never_passes_what_the_caller_may_come_back_with() -> 
     assert wire.take()[0][3][:3] == [SESSION, 8, 3]
     wire.propose(3, sequence=3)
     ((target, counter, _, args),) = wire.take()
-    assert args[:3] == [SESSION, 3, 3]  # Not 5: what was refused may come again, and has come.
+    assert args[:3] == [SESSION, 3, 3]  # Not 5: the caller may retry a refused sequence, as it does here.
     wire.requester.on_reply(target, counter, OK, b"\xc0")
     wire.propose(9, sequence=9)
     assert wire.take()[0][3][:3] == [SESSION, 9, 5]
@@ -706,7 +709,7 @@ def test_a_named_watermark_never_passes_what_the_caller_may_come_back_with() -> 
 
 
 @pytest.mark.parametrize("is_retry", [False, True])
-def test_a_trimmed_result_is_none_unless_this_call_has_lost_it(is_retry: bool) -> None:
+def test_trimmed_result_is_none_on_the_first_attempt_but_outcome_unknown_on_a_retry(is_retry: bool) -> None:
     wire = Wire(name="job")
     future, target, counter = wire.proposed(sequence=5)
     if is_retry:
@@ -715,7 +718,7 @@ def test_a_trimmed_result_is_none_unless_this_call_has_lost_it(is_retry: bool) -
     assert isinstance(error_of(future), OutcomeUnknown) if is_retry else future.result(0) is None
 
 
-def test_a_named_session_that_expired_is_not_opened_again_behind_the_callers_back() -> None:
+def test_expired_named_session_raises_session_expired_and_is_not_reopened() -> None:
     wire = Wire(name="job")
     first = wire.propose(1, sequence=1)
     wire.open_session()
@@ -734,7 +737,7 @@ NODES = ("a", "b", "c")
 
 
 class Group:
-    """Three nodes and their log, as far as a requester can see: what a node took may be committed, lost or unknown."""
+    """A model of three nodes and their log.  An accepted request may be committed, lost or reported as unknown."""
 
     def __init__(self) -> None:
         self.sessions = Sessions(max_results=12)
@@ -749,7 +752,7 @@ class Group:
     def receive(self, node: str, body: bytes, refusal: int | None, hint: str | None) -> None:
         counter, op, args = msgpack.unpackb(body)
         if counter in self.seen:
-            return  # Receivers drop what they have seen.
+            return  # Receivers drop duplicates.
         self.seen.add(counter)
         if refusal is not None:
             self.replies.append((node, counter, refusal, "refused"))
@@ -880,7 +883,7 @@ class TruthUnderFaults(RuleBasedStateMachine):
 
     @rule(leader=st.sampled_from([None, *NODES]), tells=st.booleans(), says=st.booleans())
     def the_leader_changes(self, leader: str | None, tells: bool, says: bool) -> None:
-        if tells:  # What the old one took may still be applied, by anybody, or be lost.
+        if tells:  # Requests that the old leader accepted may still be applied by any node, or be lost.
             for node, counter, *_ in self.group.taken:
                 self.group.replies.append((node, counter, UNKNOWN, "stepped down"))
         self.group.leader = leader
@@ -911,10 +914,10 @@ class TruthUnderFaults(RuleBasedStateMachine):
         end = self.now + 100 * SECOND
         self.requester.tick(self.now)
         while self.now < end:
-            assert self.requester.deadline() > self.now  # What is due was done.
+            assert self.requester.deadline() > self.now  # No timer is overdue.
             self.now = min(end, self.requester.deadline())
             self.requester.tick(self.now)
-        # Whatever is still somewhere comes to light: what was called certain must hold even then.
+        # Deliver and apply all remaining requests: a write reported as not executed must stay unexecuted even then.
         while self.requests:
             self.group.receive(*self.requests.pop(), None, None)
         while self.group.taken:
@@ -944,7 +947,7 @@ class TruthUnderFaults(RuleBasedStateMachine):
 
 
 @pytest.mark.slow
-def test_every_call_ends_once_and_truthfully_whatever_the_network_does() -> None:
+def test_every_call_resolves_once_with_a_correct_outcome_under_random_faults() -> None:
     limits = hypothesis_settings(max_examples=200, stateful_step_count=60, deadline=None)
     run_state_machine_as_test(TruthUnderFaults, settings=limits)
 
@@ -961,7 +964,7 @@ def test_calls_that_end_before_they_are_sent_leave_the_queues(is_aborted: bool) 
     assert not any(wire.requester.inspect().held.values())
 
 
-def test_a_call_that_has_ended_leaves_no_counter():
+def test_finished_call_leaves_no_attempt_counter_behind():
     wire = Wire()
     future, target, counter, *_ = wire.proposed()
     wire.requester.on_reply(target, counter, OK, codec.encode(0))

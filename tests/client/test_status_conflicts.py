@@ -1,4 +1,4 @@
-"""`raftplug status` fails if a group has two logs, and not for deposed leaders or the records of dead nodes."""
+"""Tests that `raftplug status` fails if a group has two logs, but not for deposed leaders or dead nodes' records."""
 
 import json
 
@@ -40,7 +40,7 @@ def codes(status):
         (side([1, 2, 3], 1, 1) | side([4, 5, 6], 7), []),  # The group has moved while 1 was cut off.
     ],
 )
-def test_two_logs_are_a_conflict_and_a_deposed_leader_is_none(rows, expected):
+def test_split_group_is_a_conflict_but_a_deposed_leader_is_not(rows, expected):
     status = merge_status("g", rows, set())
     assert codes(status) == [each["code"] for each in status["nodes"][0]["problem_details"]] == expected
     other = merge_status("a", {id: summarized(row) for id, row in rows.items()}, set())
@@ -49,7 +49,7 @@ def test_two_logs_are_a_conflict_and_a_deposed_leader_is_none(rows, expected):
 
 @pytest.fixture
 def blind(tmp_path, monkeypatch):
-    """A deployment whose nodes see no records, so that rivals keep running."""
+    """A deployment whose nodes see no discovery records, so that conflicting clusters keep running."""
     real, asked = MemoryCluster.directory, []
     monkeypatch.setattr(MemoryCluster, "directory", lambda self: real(self) if asked and self._id[0] == "~" else [])
     with Deployment(tmp_path, {"a": Ledger, "b": Ledger}) as cluster:
@@ -84,7 +84,7 @@ def recover_beside_the_old_nodes(blind):
 
 
 @pytest.mark.slow
-def test_old_nodes_beside_a_recovered_one_are_a_conflict_only_while_they_run(blind):
+def test_old_nodes_conflict_with_a_recovered_node_only_while_they_run(blind):
     recover_beside_the_old_nodes(blind)
     assert status(blind, "--group", "a") == (1, ["rival_clusters"] * 2)
     blind.kill("n2")
@@ -93,12 +93,12 @@ def test_old_nodes_beside_a_recovered_one_are_a_conflict_only_while_they_run(bli
 
 
 @pytest.mark.slow
-def test_old_nodes_are_a_conflict_while_the_recovered_one_is_silent(blind):
+def test_old_nodes_are_still_a_conflict_while_the_recovered_node_is_down(blind):
     recover_beside_the_old_nodes(blind)
     blind.kill("n1")
     assert status(blind, "--all-groups") == (1, ["rival_clusters"] * 2)
 
 
-def test_a_quorum_of_unknown_voters_is_not_counted():
+def test_headline_says_voters_unknown_if_no_node_knows_the_voters():
     rows = {id: {"id": id, "role": "follower", "voters": []} for id in ("n1", "n2")}
     assert headline(merge_status("g", rows, set())) == "group g: waiting for quorum: 2 up, voters unknown"

@@ -1,4 +1,4 @@
-"""The status shows every group of the cluster, within bounds, and without a leader."""
+"""Tests that `status` shows every group of the cluster, with bounded work and size, even without a leader."""
 
 import json
 import os
@@ -42,7 +42,7 @@ def test_all_groups_are_shown_with_and_without_a_quorum(tmp_path):
         cluster.until(lambda: states(cluster) == {"a": "no quorum", "b": "no quorum", "new": "waiting"})
 
 
-def test_one_request_examines_few_groups_and_the_worst_of_all_comes_first(tmp_path, monkeypatch):
+def test_status_examines_few_groups_per_request_and_lists_the_worst_group_first(tmp_path, monkeypatch):
     monkeypatch.setattr(overview, "_AT_ONCE", 4)
     monkeypatch.setattr(overview, "MOST_ROWS", 5)
     examined, real = [], overview.Overview._row
@@ -63,7 +63,7 @@ def summary(counts, *rows):
     return {"voters": [1, 2, 3], "overview": {"counts": counts, "rows": rows}}
 
 
-def test_a_node_that_is_cut_off_makes_no_group_unavailable():
+def test_isolated_node_does_not_make_status_report_groups_as_unavailable():
     cut_off = summary({"no quorum": 10_000}, ("a", "no quorum"), ("b", "no quorum"))
     others = summary({"degraded": 10_000}, ("a", "degraded"))
     assert unavailable(merge_status("a", {1: cut_off, 2: others}, set())) == []
@@ -95,7 +95,7 @@ def run(url, *arguments):
 
 
 @pytest.mark.slow
-def test_the_exit_code_covers_the_named_group_or_all(tmp_path):
+def test_status_exit_code_reflects_the_named_group_or_all_groups(tmp_path):
     url = f"memory://{os.urandom(8).hex()}"
 
     def node(*groups, bootstrap=False):
@@ -127,7 +127,7 @@ def test_groups_are_asked_one_by_one_if_the_nodes_send_no_summary(tmp_path, monk
 
 @pytest.mark.slow
 @pytest.mark.parametrize("auto_join", [False, True])
-def test_voters_on_new_directories_are_named_and_do_not_count(tmp_path, auto_join):
+def test_voters_with_empty_data_directories_are_reported_and_do_not_count_for_quorum(tmp_path, auto_join):
     with Deployment(tmp_path, auto_join=auto_join) as cluster:
         cluster.start().client().propose(1)
         cluster.sleep(1)
@@ -144,13 +144,13 @@ def test_voters_on_new_directories_are_named_and_do_not_count(tmp_path, auto_joi
             assert problem["code"] == "directory_empty" and "members recover" in problem["remedy"]
 
 
-def test_one_new_directory_of_three_needs_no_recovery():
+def test_remedy_for_one_empty_data_directory_of_three_is_members_replace():
     status = merge_status("a", {1: {"voters": [1, 2, 3]}, 2: {}}, {3}, empty={3})
     assert "members replace" in status["nodes"][2]["problem_details"][0]["remedy"]
 
 
 @pytest.mark.slow
-def test_a_restore_on_one_node_only_is_explained(tmp_path):
+def test_status_explains_a_backup_that_was_restored_on_only_one_node(tmp_path):
     with Deployment(tmp_path) as cluster:
         cluster.start().client().backup(tmp_path / "backup")
         cluster.stop()

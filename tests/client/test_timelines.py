@@ -1,4 +1,7 @@
-"""What a long-lived client holds, while its cluster is restored or recovered, and when that is undone."""
+"""Tests for a long-lived client's locks, leases, watches and mirrors across restores, recoveries and their reversal.
+
+A *timeline* is one history of the cluster's data: the original, or a restored or recovered copy.
+"""
 
 import shutil
 
@@ -35,7 +38,7 @@ class Board(Replicated):
 
 
 class Operator:
-    """Starts one timeline after another, each on directories of its own, and writes its name into it."""
+    """Starts one timeline after another, each in separate data directories, and writes the timeline's name into it."""
 
     def __init__(self, site, end):
         self.site, self.end, self.ids = site, end, {}
@@ -57,7 +60,7 @@ class Operator:
             raftplug.proxy(Board, board, timeout=60).write(text)
 
     def back_up(self):
-        """Also leaves n1 behind, as the survivor for a recovery."""
+        """Back up every group, and stop n1 so that its directory can be recovered later."""
         for group in self.site.file["groups"]:
             self.site.client(group).backup(self.site.root / f"{group}.backup")
         self.site.sleep(1)
@@ -84,7 +87,7 @@ def outcome(call):
         return type(error).__name__
 
 
-# The timelines in order; then the one that the client serves, and the one that its mirrors show.
+# Maps a sequence of timelines to what the client then reads, and what its mirrors show: a timeline or an error.
 HISTORIES = {
     "restored": ("Unavailable", "restored"),
     "restored original": ("original", "original"),
@@ -102,7 +105,7 @@ HISTORIES = {
     ("history", "end"),
     [*((each, "stop") for each in HISTORIES), *((each, "kill") for each in HISTORIES if each.endswith("ed original"))],
 )
-def test_nothing_hangs_or_stays_in_another_timeline(tmp_path, history, end):
+def test_client_objects_neither_hang_nor_serve_stale_state_after_a_restore_or_recovery(tmp_path, history, end):
     settings = Settings(heartbeat_ms=400, election_timeout_ms=1000)
     with Deployment(tmp_path, {**GROUPS, "board": Board}, cluster="prod", settings=settings) as site:
         (tmp_path / "recovered").mkdir()
@@ -164,8 +167,8 @@ def test_nothing_hangs_or_stays_in_another_timeline(tmp_path, history, end):
 
 
 @pytest.mark.parametrize("timeline", ["restored", "recovered"])
-def test_a_client_that_only_holds_a_lock_notices_another_timeline(tmp_path, monkeypatch, timeline):
-    monkeypatch.setattr(MemoryCluster, "is_metered", True)  # As Redis, where an idle client rarely reads the directory.
+def test_idle_lock_holder_loses_its_lock_after_a_restore_or_recovery(tmp_path, monkeypatch, timeline):
+    monkeypatch.setattr(MemoryCluster, "is_metered", True)  # Like Redis, where an idle client rarely polls discovery.
     settings = Settings(heartbeat_ms=400, election_timeout_ms=1000)
     with Deployment(tmp_path, {**GROUPS, "board": Board}, cluster="prod", settings=settings) as site:
         (tmp_path / "recovered").mkdir()

@@ -1,4 +1,4 @@
-"""Each request of a client is a span of its caller, without values."""
+"""Tests for OpenTelemetry tracing: each request is a child of the caller's span, and contains no user data."""
 
 import asyncio
 import queue
@@ -78,7 +78,7 @@ def traces():
     tracing.RaftplugInstrumentor().uninstrument()
 
 
-def test_each_form_of_a_request_is_a_child_of_the_current_span(traces):
+def test_every_kind_of_request_creates_a_child_of_the_current_span(traces):
     with VirtualCluster(Vault) as cluster, traces.span("caller") as caller:
         client = cluster.client
         vault = raftplug.proxy(Vault, client)
@@ -105,7 +105,7 @@ def test_each_form_of_a_request_is_a_child_of_the_current_span(traces):
     }
 
 
-def test_a_failure_has_its_type_but_not_its_text(traces):
+def test_failed_span_records_the_error_type_but_not_the_message(traces):
     with VirtualCluster(Vault) as cluster:
         client = cluster.client
         traces.take(cluster)
@@ -168,7 +168,7 @@ def test_an_sql_error_that_is_returned_as_a_value_is_a_failed_span(traces):
 
 
 @pytest.mark.slow
-def test_a_refusal_in_an_ordinary_result_is_a_failure_but_an_empty_answer_is_none(traces):
+def test_span_fails_for_a_lock_that_was_not_acquired_but_not_for_an_empty_queue(traces):
     primitives = pytest.importorskip("raftplug_primitives")
     with VirtualCluster("primitives") as cluster:
         with pytest.raises(queue.Empty):
@@ -196,7 +196,7 @@ def test_a_span_lasts_until_the_outcome_is_known(traces):
 
 
 @pytest.mark.slow
-def test_merged_requests_have_the_spans_of_their_callers_and_a_mirror_makes_none(traces):
+def test_batched_puts_get_a_span_per_caller_and_a_mirror_creates_no_spans(traces):
     kv = pytest.importorskip("raftplug_kv")
 
     async def put(store, number):
@@ -219,7 +219,7 @@ def test_merged_requests_have_the_spans_of_their_callers_and_a_mirror_makes_none
 
 
 @pytest.mark.slow
-def test_renewals_make_no_spans(traces):
+def test_lock_renewals_create_no_spans(traces):
     primitives = pytest.importorskip("raftplug_primitives")
     with VirtualCluster("primitives") as cluster:
         lock = primitives.Lock(cluster.client, SECRET, ttl=3)
@@ -229,7 +229,7 @@ def test_renewals_make_no_spans(traces):
         assert traces.names(cluster) == ["release"]
 
 
-def test_the_number_of_names_is_bounded(monkeypatch):
+def test_number_of_distinct_span_operation_names_is_bounded(monkeypatch):
     monkeypatch.setattr(tracing, "_words", set())
     names = {
         tracing._operation({"op": "a" + "_" * first + "b" * second}) for first in range(16) for second in range(17)
@@ -238,7 +238,7 @@ def test_the_number_of_names_is_bounded(monkeypatch):
 
 
 @pytest.mark.slow
-def test_a_client_that_is_open_already_follows_the_instrumentor():
+def test_instrument_and_uninstrument_affect_an_already_open_client():
     traces, instrumentor, before = Traces(), tracing.RaftplugInstrumentor(), dict(vars(raftplug.Client))
     with VirtualCluster(Vault) as cluster:
         vault = raftplug.proxy(Vault, cluster.client)
@@ -253,7 +253,7 @@ def test_a_client_that_is_open_already_follows_the_instrumentor():
 
 
 @pytest.mark.slow
-def test_the_exception_of_a_signal_reaches_the_caller(traces):
+def test_signal_exception_reaches_the_caller_of_a_traced_request(traces):
     with VirtualCluster(Vault) as cluster:
         client = cluster.client
         client.propose(["store", 1, 1])
@@ -274,6 +274,6 @@ def test_the_entry_point_names_the_instrumentor(pytestconfig):
 
 @pytest.mark.slow
 @pytest.mark.process
-def test_a_client_needs_no_opentelemetry():
+def test_client_can_be_created_without_opentelemetry_installed():
     program = "import sys; sys.modules['opentelemetry'] = None; import raftplug; raftplug.Client('memory://a').close()"
     assert subprocess.run([sys.executable, "-c", program]).returncode == 0

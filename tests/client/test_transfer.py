@@ -1,4 +1,4 @@
-"""A transfer of the leadership returns only once the successor leads."""
+"""Tests for `Client.transfer_leadership`."""
 
 import pytest
 
@@ -18,7 +18,7 @@ def leader_of(three):
     return three.client.status()["leader"]
 
 
-def test_the_successor_leads_when_a_transfer_returns(three):
+def test_transfer_leadership_returns_only_after_the_successor_is_leader(three):
     for id in ("n1", "n2", "n3", None):
         before = leader_of(three)
         successor = three.client.transfer_leadership(id)
@@ -27,7 +27,7 @@ def test_the_successor_leads_when_a_transfer_returns(three):
 
 
 @pytest.mark.slow
-def test_a_transfer_to_a_node_that_is_down_fails_and_is_repeated_until_it_is_back(three):
+def test_transfer_leadership_to_a_down_node_retries_until_the_timeout_or_its_restart(three):
     leader = leader_of(three)
     other = next(id for id in three.nodes if id != leader)
     three.kill(other)

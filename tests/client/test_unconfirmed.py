@@ -1,4 +1,4 @@
-"""No error says "certainly not executed" alone about a change that may still happen."""
+"""Tests that an error never just means "not executed" if the change may still take effect."""
 
 import copy
 
@@ -34,7 +34,7 @@ CHANGES = {
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("change", [*CHANGES, "voter"])
-def test_a_requested_change_without_an_answer_is_unconfirmed(hub, node, change):
+def test_admin_change_with_an_unknown_result_raises_unconfirmed(hub, node, change):
     def answer(op, args):
         if op == "members" and args[0] == "list":
             return OK, [["n1"], [], [], [], [], 1]
@@ -48,7 +48,9 @@ def test_a_requested_change_without_an_answer_is_unconfirmed(hub, node, change):
 
 
 @pytest.mark.parametrize(("has_moved", "executed"), [(False, False), (True, None)])
-def test_a_refused_change_is_certain_unless_an_earlier_attempt_may_have_made_it(hub, node, has_moved, executed):
+def test_refused_change_counts_as_not_executed_unless_an_earlier_attempt_may_have_succeeded(
+    hub, node, has_moved, executed
+):
     index = 1
 
     def answer(op, args):
@@ -67,7 +69,7 @@ def test_a_refused_change_is_certain_unless_an_earlier_attempt_may_have_made_it(
 
 
 @pytest.mark.parametrize("change", CHANGES)
-def test_a_change_that_was_never_requested_is_only_unavailable(hub, change):
+def test_admin_change_on_a_closed_client_raises_unavailable_not_outcome_unknown(hub, change):
     with connect(hub) as client:
         pass
     with pytest.raises(Unavailable) as raised:
@@ -80,7 +82,7 @@ def test_a_change_that_was_never_requested_is_only_unavailable(hub, change):
     ("second", "reads", "is_unknown"),
     [(1, (), True), (OutcomeUnknown(), (), True), (1, (1,), False), (Unavailable(), (), False)],
 )
-def test_many_requests_are_unconfirmed_if_one_write_may_be_executed(first, second, reads, is_unknown):
+def test_bulk_error_is_outcome_unknown_if_any_write_may_have_executed(first, second, reads, is_unknown):
     requests = [(b"", Future()), (b"", Future())]
     for (_, future), outcome in zip(requests, (first, second), strict=True):
         (future.set_exception if isinstance(outcome, Exception) else future.set_result)(outcome)

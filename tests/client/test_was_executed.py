@@ -1,4 +1,4 @@
-"""`was_executed` tells what became of a call, whatever the class of its error."""
+"""Tests for `was_executed`, which returns True, False or None (unknown) for the error of a call, of any class."""
 
 import copy
 import enum
@@ -51,7 +51,7 @@ def client_that_gets(outcome):
         (set_executed(KeyError("a"), False), False),
     ],
 )
-def test_copies_and_wrappers_have_the_answer_of_their_error(error, executed):
+def test_was_executed_is_preserved_by_copying_pickling_and_explicit_chaining(error, executed):
     assert answers(error) == {executed}
     wrapper = RuntimeError()
     wrapper.__context__ = error
@@ -60,7 +60,7 @@ def test_copies_and_wrappers_have_the_answer_of_their_error(error, executed):
     assert was_executed(wrapper) is executed
 
 
-def test_a_cycle_of_causes_is_unknown():
+def test_was_executed_returns_none_for_a_cyclic_cause_chain():
     error = RuntimeError()
     error.__cause__ = error
     assert was_executed(error) is None
@@ -75,7 +75,7 @@ def test_a_write_whose_result_cannot_be_decoded_was_executed(method, executed):
     assert answers(raised.value) == {executed}
 
 
-def test_a_declared_exception_keeps_its_answer():
+def test_was_executed_is_preserved_on_an_application_exception_from_a_typed_client():
     with pytest.raises(Declined) as raised:
         client_that_gets(errors.TransitionFailed("Declined", "a")).propose(1)
     assert answers(raised.value) == {True}
@@ -99,7 +99,7 @@ def test_a_refusal_after_an_earlier_step_is_unknown_and_keeps_its_class(kind):
         ([errors.TransitionFailed("KeyError", "a"), errors.Unavailable()], None),
     ],
 )
-def test_the_error_of_many_requests_answers_for_all_and_each_keeps_its_own(outcomes, executed):
+def test_bulk_error_describes_the_whole_batch_without_changing_the_individual_errors(outcomes, executed):
     own = was_executed(outcomes[0])
     with pytest.raises(type(outcomes[0])) as raised:
         sync(gather)([(b"", ended(each)) for each in outcomes], lambda batch: None, Settings(), False)
@@ -108,7 +108,7 @@ def test_the_error_of_many_requests_answers_for_all_and_each_keeps_its_own(outco
 
 
 @pytest.mark.parametrize(("count", "executed"), [(1, False), (10_000, None)])
-def test_the_error_of_a_generator_is_unknown_once_a_batch_was_sent(count, executed):
+def test_error_from_a_request_generator_has_an_unknown_outcome_once_a_batch_was_sent(count, executed):
     def requests():
         yield from [(b"", ended(1))] * count
         raise errors.InvalidTransition("a")
@@ -118,7 +118,7 @@ def test_the_error_of_a_generator_is_unknown_once_a_batch_was_sent(count, execut
     assert was_executed(raised.value) is executed
 
 
-def test_a_refused_wait_says_nothing_about_its_request():
+def test_was_executed_is_none_for_an_invalid_future_result_timeout():
     with pytest.raises(errors.InvalidArgument) as raised:
         Future().result("soon")
     assert was_executed(raised.value) is None

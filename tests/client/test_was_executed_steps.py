@@ -1,20 +1,20 @@
-"""The error of a call with several steps, or of another library, is never taken for a refusal by mistake."""
+"""Tests for `was_executed` with errors from multi-step calls, and errors that another library has wrapped."""
 
 from raftplug import errors, was_executed
 from raftplug.outcomes import unconfirmed
 
 
-def test_a_refusal_after_an_earlier_step_becomes_unconfirmed_once():
+def test_unconfirmed_keeps_the_error_class_and_is_idempotent():
     error = unconfirmed(errors.NotLeader(), "a part was stored")
     assert isinstance(error, errors.Unconfirmed) and isinstance(error, errors.NotLeader)
     assert unconfirmed(error, "another part was stored") is error
 
 
-def test_a_step_that_was_executed_stays_so():
+def test_unconfirmed_keeps_was_executed_true_for_a_failed_transition():
     assert was_executed(unconfirmed(errors.TransitionFailed("KeyError", "a"), "a part was stored")) is True
 
 
-def test_a_wrapper_that_has_lost_its_cause_answers_by_its_original_error():
+def test_was_executed_uses_the_orig_attribute_of_a_wrapper_without_a_cause():
     wrapper = RuntimeError()
     wrapper.orig = errors.NotLeader()  # As in an unpickled error of SQLAlchemy.
     assert was_executed(wrapper) is False
