@@ -1,4 +1,4 @@
-"""A replica whose state machine has a damaged file rebuilds it, and harms neither callers nor other replicas."""
+"""Tests that a replica rebuilds its state machine's damaged files, without harming callers or other replicas."""
 
 import zlib
 
@@ -15,7 +15,7 @@ cases = pytest.mark.parametrize
 
 
 class Total:
-    """A number in a pretended file.  `is_unreadable` shows at each use, `is_stale` only in a check."""
+    """A number in a simulated file.  `is_unreadable` fails every use, but `is_stale` fails only a file check."""
 
     def __init__(self):
         self.resets = -1
@@ -107,7 +107,7 @@ def test_a_write_that_meets_damage_is_executed_once(group, role):
 
 
 @pytest.mark.slow_cases
-def test_a_repaired_replica_rests_again(group):
+def test_repaired_replica_has_no_repair_timers_left(group):
     group.machines[group.follower].is_unreadable = True
     group.client.propose(1)
     group.assert_whole(1001, repaired=group.follower)
@@ -134,7 +134,7 @@ def test_a_backup_comes_from_the_next_leader_while_the_disk_keeps_failing(group,
 
 
 @pytest.mark.slow_cases
-def test_a_read_in_the_nodes_own_process_waits_for_the_rebuilt_state(group):
+def test_local_read_waits_for_the_damaged_state_to_be_rebuilt(group):
     group.machines[group.leader].is_unreadable = True
     assert group.cluster.nodes[group.leader].read(lambda machine: machine.query(None)) == 1000
 
@@ -164,7 +164,7 @@ def test_the_majority_does_not_wait_for_a_disk_that_keeps_failing(group):
 
 
 @pytest.mark.slow_cases
-def test_the_rebuilt_replica_counts_for_the_majority(group):
+def test_rebuilt_replica_counts_toward_the_majority_that_overrules_its_seal(group):
     group.cluster.kill(group.follower)
     group.machines[group.leader].lose_a_write()
     group.client.propose(1)
@@ -174,7 +174,7 @@ def test_the_rebuilt_replica_counts_for_the_majority(group):
 
 @pytest.mark.slow_cases
 @cases("restarts", [1, 2])
-def test_a_retraction_outlasts_a_restart(group, restarts):
+def test_retraction_of_a_damaged_leaders_outcomes_survives_a_restart(group, restarts):
     group.cluster.kill(group.follower)
     group.machines[group.leader].lose_a_write()
     group.machines[group.leader].can_reset = False
@@ -191,14 +191,14 @@ def test_a_retraction_outlasts_a_restart(group, restarts):
 
 
 @pytest.mark.slow_cases
-def test_a_follower_that_differs_finds_its_damage_instead_of_blaming_the_code(group):
+def test_diverged_follower_finds_its_file_damage_instead_of_reporting_nondeterminism(group):
     group.machines[group.follower].lose_a_write()
     assert group.client.propose(1) == 1001
     group.assert_whole(1001, repaired=group.follower)
 
 
 @pytest.mark.slow_cases
-def test_an_intact_leaders_seal_stands_against_the_majority(group):
+def test_undamaged_leaders_seal_is_not_overruled_by_the_majority(group):
     group.machines[group.leader].noise = 7
     assert group.client.propose(1) == 1008
     group.cluster.sleep(5)
@@ -207,7 +207,7 @@ def test_an_intact_leaders_seal_stands_against_the_majority(group):
 
 
 @pytest.mark.slow
-def test_replicas_that_contradict_each_other_overrule_nothing(group):
+def test_replicas_that_contradict_each_other_cannot_overrule_a_seal(group):
     for noise, machine in enumerate(group.machines.values()):
         machine.noise = noise
     group.machines[group.leader].lose_a_write()
@@ -218,7 +218,7 @@ def test_replicas_that_contradict_each_other_overrule_nothing(group):
 
 
 @pytest.mark.slow_cases
-def test_a_damaged_state_becomes_no_snapshot(group):
+def test_damaged_state_is_not_saved_in_a_snapshot(group):
     group.machines[group.leader].lose_a_write()
     group.client.snapshot()
     group.assert_whole(1000, repaired=group.leader)
@@ -228,7 +228,7 @@ def test_a_damaged_state_becomes_no_snapshot(group):
 
 
 @pytest.mark.slow
-def test_damage_that_keeps_returning_is_repaired_ever_more_rarely(group):
+def test_recurring_damage_is_repaired_with_backoff(group):
     machine = group.machines[group.follower]
 
     def fail(_):
@@ -244,6 +244,6 @@ def test_damage_that_keeps_returning_is_repaired_ever_more_rarely(group):
     ("index", "is_edit", "count", "overruled"),
     [(5, False, 2, True), (6, False, 2, False), (5, True, 2, False), (5, False, 1, False)],
 )
-def test_only_a_majority_with_equal_code_overrules_only_retracted_outcomes(index, is_edit, count, overruled):
+def test_seal_is_overruled_only_if_retracted_and_by_a_majority_with_identical_code(index, is_edit, count, overruled):
     divergences = [Divergence(id, index, bytes(12), b"", "", is_edit) for id in range(count)]
     assert is_overruled(divergences, voters=3, retracted=5) == overruled

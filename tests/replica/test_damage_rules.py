@@ -1,4 +1,4 @@
-"""The rules for damage, one at a time: when a seal is overruled, what is reported, and how files are checked."""
+"""Unit tests for damage handling: when a seal is overruled, what `Damage` reports, and how `FileCheck` runs."""
 
 import struct
 from types import SimpleNamespace
@@ -38,12 +38,12 @@ def differing(results=1, order=1, state=1, seal=b"seal", index=5):
         pytest.param(Divergence("n", 5, b"", b"seal"), True, id="no digest"),
     ],
 )
-def test_a_majority_overrules_a_seal_unless_two_of_it_are_known_to_differ(other, overruled):
+def test_majority_overrules_a_seal_unless_two_of_its_members_contradict_each_other(other, overruled):
     assert is_overruled([differing(), other], voters=3, retracted=5) is overruled
     assert is_overruled([other, differing()], voters=3, retracted=5) is overruled
 
 
-def test_half_of_the_voters_overrule_nothing():
+def test_half_of_the_voters_cannot_overrule_a_seal():
     assert not is_overruled([differing()] * 2, voters=4, retracted=5)
 
 
@@ -54,7 +54,7 @@ def test_a_divergence_at_no_known_entry_is_not_explained_by_damage():
 # -- reports -----------------------------------------------------------------------------------------------------------
 
 
-def test_a_part_counts_once_until_it_is_repaired():
+def test_repeated_damage_to_the_same_part_counts_as_one_finding_until_repaired():
     damage = Damage("group", lambda: 0)
     damage.repaired()
     damage.found("a bad page")
@@ -65,7 +65,7 @@ def test_a_part_counts_once_until_it_is_repaired():
     assert (damage.findings, damage.repairs, list(damage.problems())) == (1, 1, [])
 
 
-def test_doubts_merge_and_end_a_day_after_the_last_new_one():
+def test_entries_in_doubt_merge_into_one_range_and_expire_a_day_after_the_last_addition():
     now = 0
     damage = Damage("group", lambda: now)
     damage.doubt(5, 5)
@@ -88,10 +88,10 @@ class Checked:
 
     Attributes:
         error: what the second step raises.
-        passes: how many have begun.
-        steps: those that wait for the checking thread, each with the function that takes its outcome.
+        passes: how many passes over the files have begun.
+        steps: the steps that wait for the checking thread, each with the callback for its outcome.
         stops: the errors with which the replica was stopped.
-        verdicts: whether each finished scrub had one.
+        verdicts: for each finished scrub, whether it reached a verdict.
     """
 
     def __init__(self, core):
@@ -156,12 +156,12 @@ def replica(core):
     return Checked(core)
 
 
-def test_nothing_is_checked_without_a_reason(replica):
+def test_files_are_not_checked_without_a_scrub_or_suspected_damage(replica):
     replica.run()
     assert (replica.passes, replica.check.deadline()) == (0, NEVER)
 
 
-def test_a_scrub_keeps_its_rate(replica):
+def test_scrub_is_throttled_to_its_byte_rate(replica):
     replica.scrub()
     assert replica.check.deadline() == 0
     replica.run()
@@ -171,7 +171,7 @@ def test_a_scrub_keeps_its_rate(replica):
     assert (replica.verdicts, replica.passes, replica.stops) == ([True], 1, [])
 
 
-def test_one_job_or_step_is_under_way_at_a_time(replica):
+def test_file_check_runs_only_one_job_or_step_at_a_time(replica):
     replica.scrub()
     replica.check.turn(replica.now)
     assert replica.check.deadline() == NEVER
@@ -180,7 +180,7 @@ def test_one_job_or_step_is_under_way_at_a_time(replica):
     assert (len(replica.steps), replica.check.deadline()) == (1, NEVER)
 
 
-def test_a_suspicion_restarts_a_scrub_and_is_checked_at_full_speed(replica):
+def test_suspected_damage_restarts_a_running_scrub_at_full_speed(replica):
     replica.scrub()
     replica.run()
     replica.damage.is_suspected = True
@@ -196,14 +196,14 @@ def test_the_end_of_a_scrub_clears_no_suspicion_that_arose_during_it(replica):
     assert replica.damage.is_suspected
 
 
-def test_damage_stops_the_replica(replica):
+def test_damage_found_by_a_file_check_stops_the_replica(replica):
     replica.error = StateDamaged("a bad page")
     replica.damage.is_suspected = True
     replica.run()
     assert (replica.stops, replica.damage.is_suspected) == ([replica.error], False)
 
 
-def test_a_fault_of_the_check_gives_no_verdict_and_stops_nothing(replica):
+def test_bug_in_verify_state_files_gives_no_verdict_and_does_not_stop_the_replica(replica):
     replica.error = KeyError("a bug")
     replica.reach_the_last_step()
     replica.run()
@@ -211,7 +211,7 @@ def test_a_fault_of_the_check_gives_no_verdict_and_stops_nothing(replica):
 
 
 @cases("replacement", ["under way", "loaded"])
-def test_damage_to_files_that_are_replaced_meanwhile_stops_nothing(replica, replacement):
+def test_file_check_ignores_damage_in_files_that_a_snapshot_load_replaces(replica, replacement):
     replica.error = StateDamaged("the file is gone")
     replica.reach_the_last_step()
     if replacement == "loaded":
@@ -222,7 +222,7 @@ def test_damage_to_files_that_are_replaced_meanwhile_stops_nothing(replica, repl
     assert (replica.verdicts, replica.stops) == ([], [])
 
 
-def test_a_pass_begins_again_after_a_snapshot_was_loaded(replica):
+def test_file_check_restarts_after_a_snapshot_is_loaded(replica):
     replica.scrub()
     replica.run()
     replica.applier.loaded = 7
@@ -230,7 +230,7 @@ def test_a_pass_begins_again_after_a_snapshot_was_loaded(replica):
     assert replica.passes == 2
 
 
-def test_a_step_that_outlasts_its_replica_reports_nothing(replica):
+def test_file_check_step_that_ends_after_the_replica_closed_reports_nothing(replica):
     replica.error = StateDamaged("the file is closed")
     replica.reach_the_last_step()
     replica.status.change(Status.CLOSED, True)
@@ -256,14 +256,14 @@ def test_a_replica_without_a_usable_state_does_not_run_the_check(replica, status
     assert (replica.passes, replica.verdicts) == (0, [has_verdict])
 
 
-def test_a_machine_without_a_check_is_not_suspected_for_ever(replica):
+def test_suspected_damage_is_cleared_if_the_machine_has_no_verify_state_files(replica):
     replica.applier.abilities.verifies_files = False
     replica.damage.is_suspected = True
     replica.run()
     assert (replica.passes, replica.damage.is_suspected) == (0, False)
 
 
-def test_without_a_thread_the_loop_checks_the_files(replica):
+def test_event_loop_checks_the_files_if_no_thread_is_available(replica):
     def no_thread(step, done):
         raise Unavailable("no thread")
 
@@ -274,14 +274,14 @@ def test_without_a_thread_the_loop_checks_the_files(replica):
     assert replica.stops == [replica.error]
 
 
-def test_a_resting_replica_gets_a_turn_for_a_scrub_and_after_each_step(replica):
+def test_idle_replica_is_woken_for_a_scrub_and_after_each_step(replica):
     replica.scrub()
     assert replica.touch.call_count == 1
     replica.turn()
     assert replica.touch.call_count == 2
 
 
-def test_no_step_runs_before_the_job_that_begins_the_pass_has_ended(replica):
+def test_no_file_check_step_runs_until_the_verify_state_files_call_returns(replica):
     replica.job.run = Mock()
     replica.scrub()
     replica.turn()
@@ -289,14 +289,14 @@ def test_no_step_runs_before_the_job_that_begins_the_pass_has_ended(replica):
     assert replica.check.is_running and not replica.steps
 
 
-def test_each_scrub_reads_the_files_anew_and_damage_is_a_verdict(replica):
+def test_each_scrub_rereads_the_files_and_finding_damage_completes_it(replica):
     for replica.error in (None, StateDamaged("a bad page")):
         replica.reach_the_last_step()
         run_here(*replica.steps.pop())
     assert (replica.passes, replica.verdicts) == (2, [True, True])
 
 
-def test_a_pass_begins_again_after_the_machine_was_emptied(replica):
+def test_cancelled_file_check_restarts_from_the_beginning(replica):
     replica.scrub()
     replica.run()
     replica.check.cancel()
@@ -304,7 +304,7 @@ def test_a_pass_begins_again_after_the_machine_was_emptied(replica):
     assert replica.passes == 2
 
 
-def test_a_pass_that_failed_during_a_load_at_the_same_index_begins_again(replica):
+def test_file_check_that_failed_during_a_snapshot_load_at_the_same_index_restarts(replica):
     replica.error = StateDamaged("the file is gone")
     replica.reach_the_last_step()
     replica.installer.loading = object()
@@ -314,7 +314,7 @@ def test_a_pass_that_failed_during_a_load_at_the_same_index_begins_again(replica
     assert (replica.passes, replica.verdicts) == (2, [])
 
 
-def test_a_replica_that_fails_before_its_pass_does_not_begin_it(replica):
+def test_file_check_does_not_start_if_the_replica_fails_first(replica):
     replica.scrub()
     replica.check.turn(replica.now)
     replica.status.change(Status.FAILED, True)

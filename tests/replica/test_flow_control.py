@@ -1,4 +1,4 @@
-"""What a follower is sent ahead, and what a leader holds, stays bounded: in whole nodes."""
+"""Tests on whole nodes that the data in flight to a follower, and a leader's pending proposals, stay bounded."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def put(number: int, size: int = 1_000) -> dict[str, Any]:
     ],
     ids=["bytes", "proposals"],
 )
-def test_beyond_the_bounds_a_leader_without_a_quorum_refuses_at_once_and_goes_on_later(
+def test_leader_without_a_quorum_rejects_proposals_over_its_limits_and_recovers_later(
     settings: Settings, most: int
 ) -> None:
     with virtually_leading(settings) as (cluster, node):
@@ -44,7 +44,7 @@ def test_beyond_the_bounds_a_leader_without_a_quorum_refuses_at_once_and_goes_on
             except Overloaded:  # Before the loop has even seen it.
                 refused += 1
             if number % 25 == 24:
-                cluster.sleep(0.005)  # The loop takes what waits for it.
+                cluster.sleep(0.005)  # Let the loop take the queued proposals.
         assert refused + sum(each.done() for each in futures.values()) >= 500 - most
         errors = [each.exception(0) for each in futures.values() if each.done()]
         assert all(isinstance(error, Overloaded) for error in errors)
@@ -60,7 +60,7 @@ def test_beyond_the_bounds_a_leader_without_a_quorum_refuses_at_once_and_goes_on
         assert acknowledged <= stored <= acknowledged | unknown
 
 
-def test_a_transition_over_the_limit_is_refused_at_once_by_nodes_and_clients() -> None:
+def test_transition_over_max_transition_bytes_raises_too_large_on_nodes_and_clients() -> None:
     small = Settings(max_transition_bytes=10_000)
     with virtually_leading(small) as (cluster, node):
         with pytest.raises(TooLarge):
@@ -75,7 +75,7 @@ def test_a_transition_over_the_limit_is_refused_at_once_by_nodes_and_clients() -
     ids=["bytes", "messages"],
 )
 @pytest.mark.slow
-def test_a_follower_that_takes_nothing_is_sent_a_window_and_then_only_heartbeats(
+def test_data_sent_to_a_paused_follower_is_bounded_by_the_replication_window(
     cluster: Cluster, settings: Settings
 ) -> None:
     with leading(cluster, settings) as node, contextlib.closing(redis.Redis.from_url(cluster.server.url)) as looking:
@@ -86,7 +86,7 @@ def test_a_follower_that_takes_nothing_is_sent_a_window_and_then_only_heartbeats
                 for each in [node.propose(put(number + n), timeout=60) for n in range(200)]:
                     each.result(60)
             grown = looking.memory_usage(inbox) - before
-        # 4 MB were written.  It was sent a window, what was under way, and some hundred bytes a heartbeat.
+        # 4 MB were written.  The follower got one window, the data in flight, and a few hundred bytes per heartbeat.
         assert grown < 1 << 20, grown
         wait_until(lambda: caught_up(cluster), "it has caught up")
 

@@ -1,4 +1,4 @@
-"""A repair keeps the damaged files until it has succeeded, and a mistaken finding does not stop the group."""
+"""Tests that a repair keeps the damaged files until it succeeds, and that a false finding does not stop the group."""
 
 import errno
 import os
@@ -38,7 +38,7 @@ def findings(d):
 
 
 @cases("limit", ["none", "size", "no links", "unreadable"])
-def test_only_the_files_of_the_first_finding_are_kept(tmp_path, monkeypatch, limit):
+def test_only_the_damaged_files_of_the_first_finding_are_kept(tmp_path, monkeypatch, limit):
     if limit in ("size", "no links"):
         monkeypatch.setattr(damaged_files, "_MAX_COPIED_BYTES", 0)
     if limit == "no links":
@@ -69,7 +69,7 @@ def test_a_small_damaged_file_is_copied_and_a_large_one_linked(tmp_path):
 
 
 @cases("is_damaged", [False, True])
-def test_a_file_that_a_start_sets_aside_counts_as_one_repair(tmp_path, is_damaged):
+def test_damaged_file_set_aside_at_startup_counts_as_one_repair(tmp_path, is_damaged):
     with alone(tmp_path, raftplug.keyed(Cart)) as d:
         d.start("n1")
         cart = raftplug.objects(Cart, d.client())["a"]
@@ -135,7 +135,7 @@ def write(d):
 
 
 @FINDERS
-def test_a_finding_that_returns_is_a_failed_snapshot(tmp_path, finder):
+def test_damage_that_recurs_right_after_a_repair_is_reported_as_snapshot_failed(tmp_path, finder):
     machine = Checked()
     with alone(tmp_path, machine, **finder) as d:
         d.start("n1")
@@ -159,7 +159,7 @@ def test_new_damage_after_a_repair_is_repaired_too(tmp_path, finder):
 
 
 @FINDERS
-def test_a_finding_that_a_permission_has_caused_discards_nothing(tmp_path, finder):
+def test_verify_state_files_failure_caused_by_a_permission_error_is_not_damage(tmp_path, finder):
     machine = Checked()
     with alone(tmp_path, machine, **finder) as d:
         d.start("n1")
@@ -215,7 +215,7 @@ def check_files_with(source, monkeypatch):
 
 
 @cases(("text", "mistake"), [("path not in self.checksums", "False"), ("crc32(data)", "crc32(data[1:])")])
-def test_the_kit_accepts_the_manuals_check_of_files_and_finds_a_mistake_in_it(monkeypatch, text, mistake):
+def test_conformance_kit_accepts_the_documented_file_check_and_rejects_broken_variants(monkeypatch, text, mistake):
     check_files_with(EXAMPLE, monkeypatch)
     with pytest.raises(CheckFailed, match="verify_state_files fails on intact files"):
         check_files_with(EXAMPLE.replace(text, mistake), monkeypatch)

@@ -1,4 +1,4 @@
-"""When a replica with a damaged state retracts its outcomes, empties its machine, and counts as repaired."""
+"""Tests for `Failure`: when a damaged replica retracts its outcomes, resets its machine, and counts as repaired."""
 
 from array import array
 from unittest.mock import Mock
@@ -39,7 +39,7 @@ class Failing(Replica):
         return self
 
     def pause_ms(self):
-        """Meet damage, wait until the machine may be emptied, and do so."""
+        """Report damage, wait until the machine may be reset, reset it, and return the wait in ms."""
         self.fail()
         began = self.raft.now
         while not self.failure.is_retry_due():
@@ -49,7 +49,7 @@ class Failing(Replica):
         return (self.raft.now - began) // 1000
 
 
-def test_clients_of_a_damaged_replica_are_sent_away_and_its_own_callers_wait():
+def test_damaged_replica_redirects_clients_but_keeps_local_callers_waiting():
     a = Failing().fail()
     a.reads.refuse.assert_called_once_with(ask_again)
     assert a.waits.touch_all.called and a.snapshots.abandon_making.called and not a.requester.abort.called
@@ -57,7 +57,7 @@ def test_clients_of_a_damaged_replica_are_sent_away_and_its_own_callers_wait():
     assert a.failure.problem.code == "group_failed" and not a.replica_status.may_vote
 
 
-def test_further_failures_of_a_damaged_state_are_ignored_but_not_those_of_the_node():
+def test_damaged_replica_ignores_further_machine_errors_but_not_journal_corruption():
     a = Failing().fail()
     a.failure.stop(KeyError("a missing row"))
     assert a.failure.is_retry_due()
@@ -66,14 +66,14 @@ def test_further_failures_of_a_damaged_state_are_ignored_but_not_those_of_the_no
 
 
 @cases("error", [KeyError("a bug"), StateDamaged("without a reset")])
-def test_damage_revives_no_replica_that_has_failed_for_good(error):
+def test_damage_does_not_trigger_a_rebuild_of_a_permanently_failed_replica(error):
     a = Failing()
     a.failure.stop(error)
     assert a.requester.abort.called and not a.fail().failure.is_retry_due()
 
 
 @cases("is_running", [False, True])
-def test_a_capture_ends_with_a_failure_unless_its_job_still_runs(is_running):
+def test_failure_ends_a_snapshot_capture_unless_its_job_is_still_running(is_running):
     a = Failing().given({"job.since": START if is_running else None})
     a.compaction.is_capturing = True
     assert a.fail().compaction.is_capturing == is_running
@@ -83,7 +83,7 @@ def test_a_capture_ends_with_a_failure_unless_its_job_still_runs(is_running):
     ("fact", "busy", "idle"),
     [("file_check.is_running", True, False), ("compaction.is_saving", True, False), ("raft.role", LEADER, FOLLOWER)],
 )
-def test_the_files_are_kept_while_they_are_read_or_the_leader_hands_over(fact, busy, idle):
+def test_rebuild_waits_while_the_files_are_being_read_or_the_replica_still_leads(fact, busy, idle):
     a = Failing().fail()
     assert not a.given({fact: busy}).failure.is_retry_due()
     a.failure.turn()
@@ -92,7 +92,7 @@ def test_the_files_are_kept_while_they_are_read_or_the_leader_hands_over(fact, b
     assert a.file_check.cancel.called
 
 
-def test_the_retraction_is_told_once_a_heartbeat_while_the_disk_keeps_failing():
+def test_retraction_is_reported_every_heartbeat_while_the_disk_keeps_failing():
     a = Failing().fail(can_reset=False)
     a.failure.retry()
     for ms, told, due_ms in [(0, [3, 3], 100), (99, [], 100), (100, [3, 3], 200)]:
@@ -114,18 +114,18 @@ def test_the_retraction_lasts_until_a_proven_state_has_passed_the_old_log(log_en
     assert (a.verifier.retracted, a.damage.repairs, a.failure.deadline()) == (0, 1, NEVER)
 
 
-def test_a_rebuild_goes_on_after_a_restart():
+def test_rebuild_resumes_after_a_restart():
     assert Failing(retracted=3).damage.is_rebuilding() and not Failing().damage.is_rebuilding()
 
 
-def test_files_that_a_start_has_set_aside_retract_the_recorded_outcomes():
+def test_damage_found_at_startup_retracts_the_recorded_outcomes():
     a = Failing()
     a.replay.record.append(1, 3, 0, array("I"))
     a.given({"damage.files.exist": True}).failure.notice_damage_at_start("a bad page")
     assert a.damage.is_rebuilding() and a.verifier.retracted == 3
 
 
-def test_the_pause_before_a_rebuild_doubles_up_to_a_bound_until_a_repair_has_lasted():
+def test_rebuild_backoff_doubles_up_to_a_limit_and_resets_after_a_lasting_repair():
     a = Failing()
     assert [a.pause_ms() for _ in range(12)] == [0, *(125 << doublings for doublings in range(10)), 64_000]
     for lasted_us, pause_ms in [(9_999_999, 64_000), (10_000_000, 0)]:

@@ -1,4 +1,4 @@
-"""A node whose log is damaged gets the missing entries from the leader, and elects nobody who may lack them."""
+"""Tests that a node refetches a damaged log from the leader, and votes for no candidate that may lack its entries."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def damage(world: World, id: str, number: int = -2) -> int:
 
 
 def written(core: Any, settings: Settings | None = None) -> tuple[World, str, str, str]:
-    """Five transitions; the leader, a follower that has them, and one that has none of them."""
+    """Commit five transitions.  Return the world, its leader, a follower with them, and a follower without them."""
     world = World(core, settings=settings)
     leader = world.elect()
     holder, empty = (id for id in IDS if id != leader)
@@ -61,7 +61,7 @@ def test_a_damaged_log_is_repaired_by_the_leader(core: Any) -> None:
 
 
 @pytest.mark.slow_cases
-def test_a_damaged_follower_and_an_empty_node_elect_nobody_without_what_was_acknowledged(core: Any) -> None:
+def test_damaged_follower_and_lagging_node_elect_no_leader_that_lacks_acknowledged_entries(core: Any) -> None:
     world, leader, holder, empty = written(core)
     damage(world, holder)
     world.cut = {leader}
@@ -86,7 +86,7 @@ def test_two_damaged_logs_are_repaired_from_the_third(core: Any) -> None:
 
 
 @pytest.mark.slow_cases
-def test_two_damaged_logs_elect_no_shorter_one(core: Any) -> None:
+def test_no_leader_is_elected_if_both_copies_of_acknowledged_entries_are_damaged(core: Any) -> None:
     world, leader, holder, _ = written(core)
     damage(world, leader, -5)
     damage(world, holder, -5)
@@ -98,8 +98,8 @@ def test_two_damaged_logs_elect_no_shorter_one(core: Any) -> None:
 
 
 @pytest.mark.slow
-def test_the_disk_remembers_a_repair_that_is_not_over(core: Any) -> None:
-    """Entry by entry, the leader is gone after the first one."""
+def test_unfinished_log_repair_is_remembered_across_a_restart(core: Any) -> None:
+    """The repair proceeds one entry at a time, and the leader is cut off after the first entry."""
     world, leader, holder, _ = written(core, Settings(max_append_bytes=1, window_appends=1))
     first = damage(world, holder, -4)
     world.restart(holder)
@@ -113,8 +113,8 @@ def test_the_disk_remembers_a_repair_that_is_not_over(core: Any) -> None:
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("milliseconds", range(5))
-def test_a_node_whose_log_is_whole_again_starts_in_what_became_a_group_of_two(core: Any, milliseconds: int) -> None:
-    """It stops at any moment after the entry that removes the third member has reached its disk."""
+def test_node_with_a_repaired_log_restarts_after_its_group_shrinks_to_two(core: Any, milliseconds: int) -> None:
+    """The node restarts at various times after the entry that removes the third member has reached its disk."""
     world, leader, holder, other = written(core)
     damage(world, holder, -4)
     del world.nodes[holder]
@@ -131,7 +131,7 @@ def test_a_node_whose_log_is_whole_again_starts_in_what_became_a_group_of_two(co
     assert world.elect() in (leader, holder)
 
 
-def test_a_recovery_names_the_acknowledged_entries_that_damage_took(core: Any) -> None:
+def test_recovery_reports_the_acknowledged_entries_lost_to_log_damage(core: Any) -> None:
     world, _, holder, _ = written(core)
     last = world.raft(holder).log.last_index
     first = damage(world, holder)
@@ -145,15 +145,15 @@ def test_a_recovery_names_the_acknowledged_entries_that_damage_took(core: Any) -
 
 
 @pytest.mark.slow_cases
-def test_a_damaged_log_is_refused_where_repair_is_off(core: Any) -> None:
+def test_damaged_log_prevents_startup_if_repair_log_is_off(core: Any) -> None:
     world, _, holder, _ = written(core, Settings(repair_log=0))
     first = damage(world, holder)
     with pytest.raises(Corrupt, match=f"the log is damaged: entry {first} fails its checksum"):
         world.restart(holder)
 
 
-def test_a_damaged_log_is_refused_where_the_others_are_no_majority(core: Any) -> None:
-    """They cannot elect a leader without this node, which may have the only copy of what is missing."""
+def test_damaged_log_prevents_startup_if_the_other_members_are_not_a_majority(core: Any) -> None:
+    """The others cannot elect a leader without this node, which may have had the only copy of the lost entries."""
     world = World(core)
     world.nodes.clear()
     world.make("n1", ["n1", "n2"])
@@ -167,14 +167,14 @@ def test_a_damaged_log_is_refused_where_the_others_are_no_majority(core: Any) ->
         world.restart(leader)
 
 
-def test_a_node_repairs_what_damage_of_a_file_took_from_its_log(tmp_path: Path) -> None:
-    """Its storage tells which entries are missing, and never gives an older state."""
+def test_node_repairs_its_log_after_a_bit_flip_in_the_journal_file(tmp_path: Path) -> None:
+    """The storage reports which entries are missing, and never silently returns an older state."""
     url = f"memory://{tmp_path.name}"
 
     def node(id: str, **options: Any) -> Node:
         return Node(id, peers=IDS, url=url, data_dir=tmp_path / id, state_machine=Counter(), **options)
 
-    # Each entry is in a record of its own, also where a node is slow: the newest record would be restored by itself.
+    # Put each entry in a separate record, even on a slow node: damage to the newest record would be repaired locally.
     one_by_one = Settings(max_append_bytes=1, window_appends=1, snapshot_entries=0)
     nodes = [node(id, bootstrap=True, settings=one_by_one).start() for id in IDS]
     try:

@@ -1,4 +1,4 @@
-"""An entry that stops every replica is named, and is skipped on all of them or on none."""
+"""Tests for `raftplug skip`: an entry that stops every replica is named, and is skipped on all replicas or on none."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ class FragileBatches(Fragile):
 
 
 class Mortal(World):
-    """A node that raises is gone, and `errors` has the reason."""
+    """A world that removes any node that raises, and records the reason in `errors`."""
 
     def __init__(self, core: Any, machine: Any) -> None:
         super().__init__(core, machine=machine)
@@ -85,7 +85,7 @@ class Mortal(World):
             self.nodes.popitem()[1].close()
 
     def skip(self, id: str, *indexes: int) -> None:
-        """As `raftplug skip`."""
+        """Mark the entries on this node, as `raftplug skip` does."""
         storage = RecordStorage(self.rows[id], id)
         stored, outcomes = storage.load(GROUP), storage.outcomes()
         assert stored is not None
@@ -106,14 +106,16 @@ class Mortal(World):
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("raises", [RecursionError, MemoryError, SystemExit])
-def test_a_stop_names_the_entry(core: Any, raises: type[BaseException]) -> None:
+def test_fatal_transition_error_names_the_entry_and_suggests_raftplug_skip(
+    core: Any, raises: type[BaseException]
+) -> None:
     world = Mortal(core, type("Machine", (Fragile,), {"raises": raises}))
     index = world.poison({"add": 1}, BAD, {"add": 1}) + 1
     assert all(f"entry {index} of group counters" in text and "raftplug skip" in text for text in world.errors.values())
 
 
 @pytest.mark.slow_cases
-def test_the_entry_in_a_batch_is_named_at_the_next_start(core: Any) -> None:
+def test_fatal_entry_in_a_batch_is_identified_exactly_at_the_next_start(core: Any) -> None:
     world = Mortal(core, FragileBatches)
     index = world.poison({"add": 1}, BAD, {"add": 1}) + 1
     first = next(iter(world.errors))
@@ -145,12 +147,12 @@ def test_a_skipped_entry_fails_for_its_session_and_stays_skipped(core: Any, mach
 
 
 @pytest.mark.slow
-def test_a_replica_that_skipped_an_entry_takes_the_decision_after_its_snapshot(core: Any) -> None:
+def test_replica_that_crashes_between_a_skip_and_its_snapshot_recovers(core: Any) -> None:
     world = Mortal(core, FragileCounter)
     index = world.poison(BAD)
     world.skip_everywhere(index)
     record = world.driver("n1").replay.record
-    while not record.skipped:  # It ends between the skip and the snapshot.
+    while not record.skipped:  # Crash between the skip and the snapshot.
         world.now += 1_000
         for node in world.nodes.values():
             node.turn()
@@ -165,7 +167,7 @@ def test_a_replica_that_skipped_an_entry_takes_the_decision_after_its_snapshot(c
 
 
 @pytest.mark.slow_cases
-def test_several_entries_are_skipped_at_once_or_one_after_the_other(core: Any) -> None:
+def test_several_entries_can_be_skipped_together_or_one_after_the_other(core: Any) -> None:
     world = Mortal(core, Fragile)
     index = world.poison(BAD, BAD, BAD, {"add": 1})
     world.skip_everywhere(index)
@@ -192,7 +194,7 @@ def test_nothing_is_skipped_while_a_member_is_missing(core: Any) -> None:
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("robust", IDS)
 @pytest.mark.usefixtures("has_seals")
-def test_an_entry_that_a_forgotten_member_executes_is_not_skipped(core: Any, robust: str) -> None:
+def test_entry_is_not_skipped_if_a_member_without_the_skip_mark_executes_it(core: Any, robust: str) -> None:
     world = Mortal(core, Fragile)
     index = world.poison(BAD)
     for id in IDS:
@@ -206,8 +208,8 @@ def test_an_entry_that_a_forgotten_member_executes_is_not_skipped(core: Any, rob
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("forgotten", IDS)
-def test_repaired_code_executes_a_marked_entry_on_a_forgotten_member(core: Any, forgotten: str) -> None:
-    """It has no grant, so only a leader without the mark executes the entry."""
+def test_fixed_code_executes_an_entry_if_one_member_lacks_the_skip_mark(core: Any, forgotten: str) -> None:
+    """The fixed code has no grant, so only a leader without the mark executes the entry."""
     world = Mortal(core, Fragile)
     index = world.poison(BAD)
     world.machine = Counter
@@ -220,7 +222,7 @@ def test_repaired_code_executes_a_marked_entry_on_a_forgotten_member(core: Any, 
 
 
 @pytest.mark.slow
-def test_only_a_transition_that_this_node_has_not_executed_is_marked(core: Any) -> None:
+def test_skip_accepts_only_a_transition_that_this_node_has_not_executed(core: Any) -> None:
     world = Mortal(core, Fragile)
     executed = world.raft("n1").log.find(TRANSITION, 1)
     index = world.poison(BAD)
@@ -258,7 +260,7 @@ def test_a_member_that_replays_the_whole_log_skips_the_entry_or_stops(
 
 
 @pytest.mark.slow
-def test_status_names_the_entry_from_which_a_machine_does_not_return(core: Any) -> None:
+def test_status_names_the_entry_on_which_the_machine_is_stuck(core: Any) -> None:
     seen: list[str] = []
 
     class Endless(Counter):

@@ -1,4 +1,4 @@
-"""Bulk data adapts to the bandwidth of a link: it is sent once, and costs no election."""
+"""Tests that bulk data adapts to a link's bandwidth: it is sent only once, and causes no election."""
 
 import heapq
 import random
@@ -52,7 +52,7 @@ class SlowWorld(World):
             super().run(1)
 
     def calmly(self, condition):
-        """Wait for the condition, while no node doubts the leader."""
+        """Wait for the condition, asserting throughout that every node still follows the same leader."""
 
         def holds():
             assert [self.raft(id).leader for id in IDS] == [self.first] * 3
@@ -162,7 +162,7 @@ def lanes_of(protocol=2):
     return lanes.Lanes(outbox, 1, 500_000, lambda: 0, lambda id: protocol, lambda *_: None)
 
 
-def test_an_older_release_gets_whole_items():
+def test_peer_with_an_older_protocol_gets_unfragmented_items():
     items = [(1, REPLY, bytes(MB))]
     assert lanes_of(1).pace("n2", items) == items
 
@@ -180,7 +180,7 @@ def test_lanes_and_incomplete_items_are_bounded_in_bytes(monkeypatch):
     assert 0 < receiver.held()["bytes of incomplete items"] <= MB
 
 
-def test_any_fragments_give_the_whole_item_or_nothing():
+def test_random_fragments_reassemble_to_the_whole_item_or_to_nothing():
     chance, receiver, data, outcomes = random.Random(1), lanes_of(), b"abcdef", set()
     for _ in range(3_000):
         start, end = chance.randrange(7), chance.randrange(8)

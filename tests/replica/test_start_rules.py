@@ -1,4 +1,4 @@
-"""What a starting replica asks of its state machine."""
+"""Tests for how a starting replica uses its state machine's initial snapshot and `stable_transitions`."""
 
 from unittest.mock import MagicMock, Mock
 
@@ -18,7 +18,9 @@ from support.lone_replica import FIXED, OWN, Replica
         pytest.param({"damaged": Mock()}, True, 0, id="a damaged snapshot"),
     ],
 )
-def test_a_machines_own_snapshot_counts_only_if_the_storage_is_empty(core, monkeypatch, content, has_snapshots, index):
+def test_machines_initial_snapshot_is_used_only_if_the_storage_is_empty(
+    core, monkeypatch, content, has_snapshots, index
+):
     monkeypatch.setattr(startup, "Reader", Mock())
     stored = Mock(snapshot=None, blocks=[], damaged=None, repair=None, take_log=lambda core: core.Log())
     stored.configure_mock(**content)
@@ -30,5 +32,5 @@ def test_a_machines_own_snapshot_counts_only_if_the_storage_is_empty(core, monke
 
 
 @pytest.mark.parametrize(("code", "has_orders"), [(OWN, True), (FIXED, False)])
-def test_the_order_in_results_is_checksummed_unless_the_machine_is_stable(code, has_orders):
+def test_result_order_is_checksummed_unless_the_machine_has_stable_transitions(code, has_orders):
     assert Replica(code=code).applier.checksums.has_orders == has_orders

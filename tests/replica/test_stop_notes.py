@@ -1,3 +1,5 @@
+"""Tests for the note that `stopping` adds to the error that stops a replica."""
+
 import pytest
 
 from raftplug.errors import LocalFailure, MissingDependency
@@ -5,6 +7,6 @@ from raftplug.replica.apply.results import stopping
 
 
 @pytest.mark.parametrize(("kind", "is_storage"), [(LocalFailure, True), (MissingDependency, False)])
-def test_only_a_failure_of_the_storage_is_blamed_on_it(kind, is_storage):
+def test_stop_note_mentions_storage_only_for_a_storage_failure(kind, is_storage):
     (note,) = stopping("g", object(), kind("why")).__notes__
     assert ("storage" in note) == is_storage

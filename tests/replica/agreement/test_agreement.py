@@ -1,4 +1,8 @@
-"""What a caller was told stays true through edits, and a replica that differs heals."""
+"""Tests that acknowledged results stay valid across code changes, and that a diverged replica resynchronizes.
+
+A *seal* is a log entry with the leader's outcome checksums.  A *grant* lets the named code respond before the seal.
+`Fleet` runs three nodes in virtual time, and restarts them with different code.
+"""
 
 import contextlib
 import itertools
@@ -24,7 +28,7 @@ from support.fleet import Bank, Digested, Fleet, Plain, doubling
 from support.world import IDS, World
 
 
-def test_a_status_never_permits_more_than_its_row_and_final_ones_stay():
+def test_combined_replica_statuses_grant_no_extra_permissions_and_failed_is_final():
     assert set(PERMISSIONS) == set(Status)
     for one, other in itertools.permutations(Status, 2):
         statuses = statuses_after(statuses_after(FIRST_STATUSES[-1:], one, True), other, True)
@@ -34,7 +38,7 @@ def test_a_status_never_permits_more_than_its_row_and_final_ones_stay():
     assert statuses_after((Status.FAILED, Status.SERVING), Status.FAILED, False)[0] is Status.FAILED
 
 
-def test_equal_code_answers_before_any_seal_also_after_a_failover(core):
+def test_writes_are_answered_before_any_seal_if_all_members_run_the_same_code(core):
     fleet = Fleet(core)
     del fleet.nodes[fleet.first]
     assert [fleet.add(1) for _ in range(3)] == [1, 2, 3]
@@ -43,8 +47,8 @@ def test_equal_code_answers_before_any_seal_also_after_a_failover(core):
     assert fleet.acts() == [Act.GRANT, Act.SEAL]
 
 
-def test_a_replica_that_differs_ends_its_waiting_queries(core):
-    class Watched(Plain):  # Without snapshots, the replica cannot heal.
+def test_diverged_replica_fails_its_waiting_queries(core):
+    class Watched(Plain):  # Without snapshots, the replica cannot resynchronize.
         def query(self, request):
             return Wait("a topic that nothing touches")
 
@@ -59,7 +63,7 @@ def test_a_replica_that_differs_ends_its_waiting_queries(core):
     assert isinstance(waiting.exception(0), Diverged)
 
 
-def test_a_new_strict_group_seals_its_first_answer_also_while_a_member_is_silent(core):
+def test_new_strict_outcomes_group_seals_its_first_write_even_with_a_silent_member(core):
     world = World(core, machine=Bank, settings=Settings(strict_outcomes=1))
     world.cut.add("n3")
     assert world.result(world.propose("n1", 1)) == 1
@@ -68,7 +72,7 @@ def test_a_new_strict_group_seals_its_first_answer_also_while_a_member_is_silent
 
 
 @pytest.mark.slow
-def test_a_member_that_cannot_load_the_state_of_other_code_votes_and_names_that_code(core):
+def test_member_that_cannot_load_a_newer_state_still_votes_and_reports_code_needed(core):
     class Picky(Bank):
         def set_snapshot(self, snapshot):
             self.value = range(10)[snapshot.data]
@@ -89,7 +93,7 @@ def test_a_member_that_cannot_load_the_state_of_other_code_votes_and_names_that_
     assert fleet.values() == [2, 2, 2]
 
 
-def test_a_state_that_does_not_load_is_not_reported_as_copied_and_has_its_own_remedy(core, caplog):
+def test_unloadable_snapshot_is_not_reported_as_installed_and_has_a_specific_remedy(core, caplog):
     class Picky(Bank):
         def set_snapshot(self, snapshot):
             raise ValueError("no such state")
@@ -110,7 +114,7 @@ def test_a_state_that_does_not_load_is_not_reported_as_copied_and_has_its_own_re
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("is_field", [False, True])
-def test_a_rollout_of_a_version_hands_out_no_number_twice(core, is_field):
+def test_rollout_that_adds_a_counter_never_returns_the_same_counter_value_twice(core, is_field):
     before, after = make_dataclass("Account", []), make_dataclass("Account", [("seq", int, 0)] * is_field)
 
     class Ids(Replicated):
@@ -151,7 +155,7 @@ def test_a_rollout_of_a_version_hands_out_no_number_twice(core, is_field):
 
 
 @pytest.mark.slow_cases
-def test_a_strict_answer_follows_its_committed_seal(core):
+def test_strict_outcomes_answers_a_write_only_after_its_seal_is_committed(core):
     fleet = Fleet(core, settings=Settings(strict_outcomes=1))
     assert fleet.add(1) == 1
     raft = fleet.raft(fleet.first)
@@ -159,9 +163,9 @@ def test_a_strict_answer_follows_its_committed_seal(core):
 
 
 @pytest.mark.slow
-def test_a_member_shows_no_outcome_of_its_own_while_other_code_has_the_grant(core):
+def test_stale_reads_never_expose_outcomes_of_code_that_lacks_the_grant(core):
     fleet = Fleet(core)
-    del fleet.nodes[edited := fleet.followers[0]]  # A clean stop would have the grant revoked.
+    del fleet.nodes[edited := fleet.followers[0]]  # A graceful shutdown would revoke the grant.
     assert fleet.add(10) == 10
     fleet.start(doubling, edited)
     reads = []
@@ -173,7 +177,7 @@ def test_a_member_shows_no_outcome_of_its_own_while_other_code_has_the_grant(cor
 
 
 @pytest.mark.slow
-def test_a_rolling_edit_and_its_rollback_keep_every_answer(core):
+def test_rolling_code_change_and_rollback_preserve_every_acknowledged_result(core):
     fleet, told = Fleet(core), []
     for machine in (doubling, Bank):
         for id in (*fleet.followers, fleet.first):
@@ -195,7 +199,7 @@ def test_a_rolling_edit_and_its_rollback_keep_every_answer(core):
     ],
     ids=["result", "order", "digest"],
 )
-def test_a_group_names_the_code_that_it_needs_and_serves_once_one_node_runs_it(core, old, new, pause_ms):
+def test_diverged_group_reports_code_needed_and_recovers_once_one_node_runs_that_code(core, old, new, pause_ms):
     fleet = Fleet(core, old)
     fleet.add(5)
     fleet.run(pause_ms)
@@ -210,7 +214,7 @@ def test_a_group_names_the_code_that_it_needs_and_serves_once_one_node_runs_it(c
 
 
 @pytest.mark.slow
-def test_a_group_is_not_writable_from_the_moment_that_all_members_differ(core):
+def test_status_reports_code_needed_as_soon_as_all_members_have_diverged(core):
     fleet = Fleet(core, Bank)
     fleet.add(5)
     fleet.run(1_000)
@@ -223,7 +227,7 @@ def test_a_group_is_not_writable_from_the_moment_that_all_members_differ(core):
     assert fleet.driver(fleet.elect()).status()["obstacle"] is None
 
 
-def test_a_leader_that_stops_before_its_seal_is_committed_saves_that_state(core):
+def test_leader_stopping_before_its_seal_commits_saves_the_unsealed_state(core):
     fleet = Fleet(core, settings=Settings(strict_outcomes=1))
     fleet.propose(fleet.first, 5)
     fleet.until(lambda: fleet.has(Status.UNSEALED, fleet.first))
@@ -237,7 +241,7 @@ def test_a_leader_that_stops_before_its_seal_is_committed_saves_that_state(core)
 
 
 @pytest.mark.slow
-def test_the_named_code_saves_its_state_before_an_entry_stops_it(core):
+def test_needed_code_saves_its_state_before_a_later_entry_crashes_the_replica(core):
     def poisoned(value):
         if value > 10:
             raise MemoryError
@@ -259,12 +263,12 @@ def test_the_named_code_saves_its_state_before_an_entry_stops_it(core):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("restarts", [False, True])
-def test_the_last_leader_with_a_code_yields_also_while_a_member_is_away(core, restarts):
+def test_last_leader_with_old_code_yields_to_the_majority_even_if_a_member_is_down(core, restarts):
     fleet = Fleet(core)
     last, (present, away) = fleet.first, fleet.followers
     fleet.deploy(doubling, away, present)
     fleet.cut.add(away)
-    if restarts:  # Then only the other member knows the code of the absent one.
+    if restarts:  # Then only the other member knows which code the absent member runs.
         fleet.start(Bank, last)
     fleet.run(3_000)
     if fleet.elect() != last:
@@ -277,7 +281,7 @@ def test_the_last_leader_with_a_code_yields_also_while_a_member_is_away(core, re
 
 
 @pytest.mark.slow_cases
-def test_a_leader_in_the_minority_executes_no_backlog_for_the_sake_of_a_session(core):
+def test_leader_with_minority_code_does_not_execute_inherited_entries_to_open_a_session(core):
     fleet = Fleet(core)
     edited = fleet.followers[0]
     fleet.deploy(doubling, edited)
@@ -289,7 +293,7 @@ def test_a_leader_in_the_minority_executes_no_backlog_for_the_sake_of_a_session(
 
 
 @pytest.mark.slow
-def test_two_codes_do_not_yield_to_each_other_over_a_member_that_has_run_both(core):
+def test_leadership_does_not_bounce_between_code_versions_if_a_down_member_ran_both(core):
     fleet = Fleet(core)
     present, away = fleet.followers
     fleet.deploy(doubling, away, present)
@@ -300,7 +304,7 @@ def test_two_codes_do_not_yield_to_each_other_over_a_member_that_has_run_both(co
     assert [fleet.add(1), fleet.add(1)] == [21, 22]
 
 
-def test_the_jobs_of_a_backlog_share_a_seal(core):
+def test_backlog_of_writes_shares_a_few_seals_under_strict_outcomes(core):
     fleet = Fleet(core, settings=Settings(strict_outcomes=1, max_append_bytes=200))
     futures = [fleet.propose(fleet.first, 1) for _ in range(500)]
     assert [*map(fleet.result, futures)] == [*range(1, 501)]
@@ -308,7 +312,7 @@ def test_the_jobs_of_a_backlog_share_a_seal(core):
 
 
 @pytest.mark.slow
-def test_a_client_is_told_which_code_is_needed_if_no_member_can_load_its_snapshot(core):
+def test_client_error_says_code_is_needed_if_no_member_can_load_its_snapshot(core):
     class Unable(Bank):
         def set_snapshot(self, snapshot):
             raise KeyError("value")
@@ -325,7 +329,7 @@ def test_a_client_is_told_which_code_is_needed_if_no_member_can_load_its_snapsho
 
 
 @pytest.mark.slow
-def test_a_client_is_told_which_code_is_needed(core):
+def test_client_error_says_code_is_needed_if_all_members_have_diverged(core):
     fleet = Fleet(core)
     fleet.add(5)
     fleet.start(doubling, *IDS)
@@ -338,7 +342,7 @@ def test_a_client_is_told_which_code_is_needed(core):
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", [Bank, Plain])
 @pytest.mark.parametrize("loses_power", [False, True])
-def test_changed_outcomes_are_accepted_once_and_for_all(core, kind, loses_power):
+def test_accept_changed_outcomes_logs_one_waiver_and_is_not_needed_after_a_restart(core, kind, loses_power):
     fleet = Fleet(core, kind)
     fleet.add(5)
     if loses_power:
@@ -349,7 +353,7 @@ def test_changed_outcomes_are_accepted_once_and_for_all(core, kind, loses_power)
     assert fleet.values() == [10, 10, 10] and fleet.acts().count(Act.WAIVE) == 1
 
 
-def test_changed_outcomes_are_not_accepted_while_a_member_has_the_state(core):
+def test_accept_changed_outcomes_has_no_effect_while_a_member_has_the_agreed_state(core):
     fleet = Fleet(core)
     fleet.add(5)
     fleet.stop(fleet.first)
@@ -358,7 +362,7 @@ def test_changed_outcomes_are_not_accepted_while_a_member_has_the_state(core):
 
 
 @pytest.mark.slow
-def test_a_harmless_edit_takes_over_unsealed_entries_unless_a_record_is_incomplete(core):
+def test_harmless_code_change_replays_unsealed_entries_except_after_a_power_loss(core):
     fleet = Fleet(core)
     fleet.add(5)
     fleet.start(lambda: Bank("new"), *IDS)
@@ -371,7 +375,7 @@ def test_a_harmless_edit_takes_over_unsealed_entries_unless_a_record_is_incomple
     assert "[new]" in fleet.problems(fleet.leader())["code_needed"]
 
 
-def test_a_stable_machine_never_needs_its_earlier_code(core):
+def test_machine_with_stable_transitions_never_needs_its_earlier_code(core):
     class Stable(Digested):
         stable_transitions = True
 
@@ -391,7 +395,7 @@ def test_a_stable_machine_never_needs_its_earlier_code(core):
     assert fleet.acts() == [Act.GRANT]
 
 
-def test_a_record_that_can_be_neither_written_nor_marked_holds_answers_until_their_seal(core):
+def test_unwritable_outcome_record_revokes_the_grant_so_answers_wait_for_a_seal(core):
     def fail(*_):
         raise OSError("broken")
 
@@ -403,7 +407,7 @@ def test_a_record_that_can_be_neither_written_nor_marked_holds_answers_until_the
 
 
 @pytest.mark.slow
-def test_lists_that_vary_in_order_survive_edits_without_snapshots(core):
+def test_results_with_random_list_order_do_not_cause_divergence_after_a_code_change(core):
     chance = random.Random(1)
     fleet = Fleet(core, lambda: Plain(shows=lambda value: chance.sample(range(20), 20)))
     fleet.add(5)
@@ -412,7 +416,7 @@ def test_lists_that_vary_in_order_survive_edits_without_snapshots(core):
     assert fleet.values() == [5, 5, 5]
 
 
-def test_equal_code_with_varying_results_keeps_running_with_a_note(core):
+def test_nondeterministic_results_with_identical_code_only_add_a_status_note(core):
     numbers = itertools.count()
     fleet = Fleet(core, lambda: Plain(shows=lambda value: next(numbers)))
     fleet.add(5)
@@ -422,7 +426,7 @@ def test_equal_code_with_varying_results_keeps_running_with_a_note(core):
     assert fleet.values() == [5, 5]
 
 
-def test_an_edit_of_a_machine_without_snapshots_ends_at_its_first_node(core):
+def test_changed_outcomes_stop_the_first_upgraded_node_if_the_machine_has_no_snapshots(core):
     fleet = Fleet(core, Plain)
     fleet.add(5)
     fleet.run(500)
@@ -432,7 +436,7 @@ def test_an_edit_of_a_machine_without_snapshots_ends_at_its_first_node(core):
 
 
 @pytest.mark.slow_cases
-def test_a_replica_that_has_differed_with_equal_code_shows_only_sealed_states(core):
+def test_replica_that_diverged_with_identical_code_exposes_only_sealed_states(core):
     fleet = Fleet(core, Digested)
     wrong = fleet.followers[0]
     fleet.machines[wrong].rate = 2
@@ -444,7 +448,7 @@ def test_a_replica_that_has_differed_with_equal_code_shows_only_sealed_states(co
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("on_disk", [False, True])
-def test_a_verdict_outlasts_a_restart_though_the_wrong_state_is_saved(core, on_disk):
+def test_replica_stays_diverged_after_restarting_from_its_saved_wrong_state(core, on_disk):
     class Stored(Digested):
         index = 0
 
@@ -470,7 +474,7 @@ def test_a_verdict_outlasts_a_restart_though_the_wrong_state_is_saved(core, on_d
 
 
 @pytest.mark.slow_cases
-def test_the_last_member_with_the_right_state_is_not_removed(core):
+def test_removing_the_last_member_with_the_agreed_state_is_refused(core):
     fleet = Fleet(core, Plain)
     fleet.deploy(lambda: Plain("new", 2), fleet.followers[0])
     fleet.cut.add(fleet.followers[1])
@@ -523,7 +527,7 @@ def test_a_failed_migration_can_be_rolled_back_after_a_crash_and_corrected(core)
 
 @pytest.mark.slow
 @pytest.mark.parametrize("frozen", [False, True])
-def test_a_new_class_is_stored_only_once_every_member_can_load_it(core, frozen):
+def test_writes_that_store_a_new_class_are_refused_until_every_member_can_load_it(core, frozen):
     @dataclass(frozen=frozen)
     class Note:
         amount: int
@@ -549,12 +553,12 @@ CODES = st.builds(Code, st.binary(min_size=8, max_size=8), st.text(), st.none(),
 
 @pytest.mark.slow
 @given(st.builds(Seal, st.sampled_from(Act), CODES, st.builds(Sums, *[NUMBERS] * 4), st.booleans()))
-def test_a_seal_is_read_as_it_was_written(seal):
+def test_seal_survives_an_encode_decode_round_trip(seal):
     assert Seal.decode(seal.encode()) == seal
 
 
 @given(st.integers(0, len(Report._fields) - 1), st.none() | NUMBERS | st.binary() | st.lists(NUMBERS), st.binary())
-def test_a_damaged_report_or_seal_is_read_or_refused(place, value, data):
+def test_corrupted_report_or_seal_decodes_to_valid_fields_or_raises_malformed_message(place, value, data):
     fields = [1, 0, b"", False, False, False, 0, False, True, False, [], 0, 0, [], 0, 0, [], [], "", 0, [], 0, False]
     kind, fields[place] = type(fields[place]), value
     with contextlib.suppress(MalformedMessage):
@@ -564,13 +568,13 @@ def test_a_damaged_report_or_seal_is_read_or_refused(place, value, data):
 
 
 @pytest.mark.slow
-def test_a_result_that_was_held_for_a_replaced_state_is_never_shown(core):
+def test_unsealed_result_ends_as_outcome_unknown_if_the_leaders_state_is_replaced(core):
     fleet = Fleet(core, settings=Settings(strict_outcomes=1, snapshot_entries=5, keep_entries=0))
     assert fleet.add(1) == 1
     held = fleet.propose(fleet.first, 10, 60_000)
     apply = fleet.machines[fleet.first].shows
 
-    def cut_off(value):  # The entry is committed and executed, and its seal reaches nobody.
+    def cut_off(value):  # The entry is committed and executed, but its seal reaches no follower.
         fleet.cut.add(fleet.first)
         return apply(value)
 

@@ -1,4 +1,4 @@
-"""After clean stops, a quorum serves with other code, whatever the remaining member does."""
+"""Tests for graceful shutdown: afterwards, any quorum can serve with different code.  Also covers its time limits."""
 
 from itertools import count
 
@@ -18,7 +18,7 @@ def harmless():
 
 
 def stop_under_writes(fleet, *ids):
-    """Stop nodes at once while all propose; return the highest result."""
+    """Stop these nodes simultaneously while every node proposes, and return the highest result."""
     stops, futures = {id: Shutdown(fleet.nodes[id]) for id in ids}, []
     while stops:
         futures += [fleet.propose(id, 1) for id in fleet.nodes if not fleet.driver(id).is_witness]
@@ -49,7 +49,7 @@ def test_a_quorum_serves_with_new_code_after_clean_stops(core, old, new, order, 
 
 
 class Streaming(Bank):
-    """Its snapshot is the `parts`, and each takes `part_us` of the `fleet`'s time."""
+    """Streams `parts` in its snapshot.  Each part advances the `fleet`'s clock by `part_us`."""
 
     fleet, parts, part_us = None, (), 0
 
@@ -67,7 +67,7 @@ class Streaming(Bank):
 
 
 @pytest.mark.slow_cases
-def test_a_member_that_makes_its_last_snapshot_helps_to_commit_nothing(core):
+def test_voter_taking_its_shutdown_snapshot_does_not_help_to_commit_new_entries(core):
     fleet = Fleet(core)
     one, two = fleet.followers
     fleet.add(1)
@@ -81,7 +81,7 @@ def test_a_member_that_makes_its_last_snapshot_helps_to_commit_nothing(core):
     assert fleet.add(1) == 3
 
 
-def test_a_stop_executes_what_a_lost_leader_has_sealed(core):
+def test_shutdown_first_executes_the_entries_that_a_crashed_leader_sealed(core):
     fleet = Fleet(core)
     one, two = fleet.followers
     fleet.stop(one)
@@ -103,7 +103,7 @@ def test_a_stop_executes_what_a_lost_leader_has_sealed(core):
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("witnesses", [(), ("n3",)])
-def test_no_leader_grants_until_the_stopped_voter_returns(core, witnesses):
+def test_leader_issues_no_grant_until_a_gracefully_stopped_voter_returns(core, witnesses):
     fleet = Fleet(core, witnesses=witnesses)
     away = witnesses[0] if witnesses else fleet.followers[0]
     fleet.stop(away)
@@ -130,14 +130,14 @@ def test_a_replica_and_a_witness_serve_with_new_code_after_clean_stops(core, old
 
 
 @pytest.mark.parametrize(("voters", "learners", "leaves"), [("a", "", False), ("a", "b", True), ("b", "a", False)])
-def test_a_sole_voter_ends_its_grant_since_a_learner_may_have_shown_more(core, voters, learners, leaves):
+def test_sole_voter_revokes_its_grant_at_shutdown_only_if_it_has_a_learner(core, voters, learners, leaves):
     a = Replica("grant t").given({"raft.configuration": core.Configuration([*voters], learners=[*learners])})
     a.agreement.departure.step(START)
     assert a.verifier.is_leaving == leaves
 
 
 @pytest.mark.slow_cases
-def test_a_stop_waits_neither_for_a_lost_quorum_nor_for_a_stable_machine(core):
+def test_shutdown_skips_the_revocation_wait_without_a_quorum_or_with_stable_transitions(core):
     class Stable(Bank):
         stable_transitions = True
 
@@ -157,7 +157,7 @@ def test_a_stop_waits_neither_for_a_lost_quorum_nor_for_a_stable_machine(core):
 @pytest.mark.parametrize(
     ("parts", "is_saved"), [([b" "] * 70, True), ([b""] * 30, True), ((b"" for _ in count()), False)]
 )
-def test_a_last_snapshot_gets_time_while_it_makes_progress(core, monkeypatch, caplog, parts, is_saved):
+def test_shutdown_waits_for_the_final_snapshot_while_it_makes_progress(core, monkeypatch, caplog, parts, is_saved):
     caplog.set_level("INFO", "raftplug")
     fleet = Fleet(core, Streaming)
     fleet.add(1)
@@ -172,7 +172,7 @@ def test_a_last_snapshot_gets_time_while_it_makes_progress(core, monkeypatch, ca
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize(("size", "is_saved"), [(1 << 20, True), (0, False)])
-def test_a_stop_waits_for_as_long_as_the_check_of_files_advances(core, size, is_saved):
+def test_shutdown_waits_for_verify_state_files_while_it_makes_progress(core, size, is_saved):
     class Checked(Streaming):
         def verify_state_files(self):
             for _ in range(100 * self.value):
@@ -186,7 +186,7 @@ def test_a_stop_waits_for_as_long_as_the_check_of_files_advances(core, size, is_
     assert (not shutdown.unsaved) == is_saved
 
 
-def test_a_stop_waits_for_a_scrub_that_checks_all_files_in_one_call(core):
+def test_shutdown_waits_for_a_scrub_that_verifies_all_files_in_one_call(core):
     class Checked(Streaming):
         def verify_state_files(self):
             return []
@@ -217,7 +217,7 @@ def test_a_stop_waits_for_a_scrub_that_checks_all_files_in_one_call(core):
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize(("took_us", "is_saved"), [(CAPTURE_US // 2, True), (2 * CAPTURE_US, False)])
-def test_one_call_for_a_snapshot_gets_a_minute(core, took_us, is_saved):
+def test_shutdown_waits_a_limited_time_for_a_blocking_snapshot_call(core, took_us, is_saved):
     def apply(job, done):
         if fleet.driver("n1").compaction.is_capturing and fleet.has(Status.STOPPING, "n1"):
             waiting.append(lambda: (job(), fleet.nodes["n1"].call(None, done, None)))
@@ -240,10 +240,10 @@ def test_one_call_for_a_snapshot_gets_a_minute(core, took_us, is_saved):
 
 
 @pytest.mark.parametrize(("call_s", "is_saved"), [(1, True), (7, False)])
-def test_a_stop_tells_a_run_of_slow_calls_from_one_that_does_not_return(core, call_s, is_saved):
+def test_shutdown_waits_for_many_slow_calls_but_not_for_a_call_that_seems_stuck(core, call_s, is_saved):
     class Slow(Counter):
         def apply_transition(self, transition):
-            for _ in range(transition["add"]):  # As the loop goes on beside a machine in its own thread.
+            for _ in range(transition["add"]):  # Simulates the loop running while the machine has its own thread.
                 world.now += 1_000_000
                 loop.turn()
                 stops[:] = stops or [Shutdown(loop)]

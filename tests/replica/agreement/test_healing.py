@@ -1,4 +1,7 @@
-"""When a replica that differs copies another member's state, and when it gives up."""
+"""Tests for `Resync`: when a diverged replica copies another member's state, and when it gives up.
+
+`support.lone_replica.Replica` explains the log notation, such as "grant t | seal:2".
+"""
 
 from types import SimpleNamespace
 
@@ -23,14 +26,14 @@ cases = pytest.mark.parametrize
         (KeyError(), OTHER, {"accept_changed_outcomes": 1}),
     ],
 )
-def test_a_snapshot_that_does_not_load_stops_the_replica_unless_a_copy_may_help(cause, code, options):
+def test_unloadable_snapshot_is_fatal_if_copying_another_members_state_cannot_help(cause, code, options):
     a, error = Replica(**options), MachineFailed("no")
     a.applier.load.side_effect, error.__cause__ = error, cause
     with pytest.raises(MachineFailed):
         a.resync.load(SimpleNamespace(agreement=[True, *code], snapshot=from_fields(snapshot(1))))
 
 
-def test_a_load_on_another_thread_takes_effect_only_once_the_loop_is_told():
+def test_failed_snapshot_load_takes_effect_only_when_the_event_loop_is_notified():
     a, error = Replica(), MachineFailed("no")
     reader = SimpleNamespace(agreement=[True, *OTHER], snapshot=from_fields(snapshot(1)))
     a.applier.load.side_effect, error.__cause__ = [error, None], KeyError("field")
@@ -55,48 +58,48 @@ def test_a_load_on_another_thread_takes_effect_only_once_the_loop_is_told():
         ({"on_disk": 5}, {}, 6),
     ],
 )
-def test_a_copy_must_be_ahead_of_what_is_proven_or_stored(options, facts, least):
+def test_resync_asks_only_members_whose_state_is_ahead_of_the_proven_or_stored_index(options, facts, least):
     a = Replica("grant t t", **options).given(facts).differ()
     a.hear("b", available=least - 1).hear("c", available=least).resync.turn(START)
     assert {id: each.wanted for id, each in a.told().items()} == {"b": 0, "c": least}
 
 
 @cases(("available", "offered", "is_copied"), [(9, 2, False), (9, 3, True), (9, 4, True), (9, 5, False), (2, 2, True)])
-def test_a_copy_is_committed_and_as_new_as_was_first_asked_for(available, offered, is_copied):
+def test_resync_copies_only_a_committed_snapshot_at_least_as_new_as_requested(available, offered, is_copied):
     a = Replica("grant t t t").differ().hear("b", available=3).turn()
     a.at(50).hear("b", available=available, offer=snapshot(offered)).turn()
     assert a.installer.copy.called == is_copied != bool(a.sent) and a.resync.due > a.raft.now
 
 
-def test_a_search_asks_twice_a_heartbeat_then_gives_up_until_a_member_can_help():
+def test_resync_polls_twice_per_heartbeat_then_reports_diverged_until_a_member_can_help():
     a = Replica("grant t").differ().hear(available=2, offer=snapshot(2))  # Too early to count.
     turns = [("c" in a.at(ms).turn().told(), (a.resync.due - START) // 1000) for ms in (1, 50, 51, 2_001)]
     assert turns == [(True, 51), (False, 51), (True, 101), (True, 2_501)] and a.replica_status.has(Status.DIVERGED)
     assert not (a.installer.copy.called or a.replica_status.has(Status.BLOCKED))
-    for ms in (3_000, 6_000):  # Its word counts for two timeouts.
+    for ms in (3_000, 6_000):  # A member's report counts for two election timeouts.
         assert a.at(ms - 1).turn().resync.is_stranded
         assert not a.at(ms).hear("c", available=2).turn().agreement.problem and a.told()["c"].wanted == 2
         assert "c" not in a.at(ms + 1).turn().told()
 
 
 def copied(a, began, took=0):
-    """It differs, searches from `began` on, and has the copy `took` later."""
+    """Make the replica diverge, start its search at `began` ms, and finish the copy `took` ms later."""
     assert "c" in a.differ().at(began).turn().told()
     a.at(began + took).resync.loaded(2)
     a.sent.clear()
     return a
 
 
-def test_the_first_copy_has_no_pause_wherever_the_clock_begins():
+def test_first_resync_has_no_backoff_even_at_clock_zero():
     copied(Replica("grant t"), -START // 1000)
 
 
-def test_a_sole_member_whose_problem_has_ended_goes_on():
+def test_sole_member_clears_a_resolved_problem_and_keeps_running():
     a = Replica(members="a").given({"agreement.problem": "needs the code"})
     assert not (a.turn().agreement.problem or a.stop.called)
 
 
-def test_the_pause_between_copies_doubles_up_to_a_bound_and_ends_with_the_need():
+def test_resync_backoff_doubles_up_to_a_limit_and_resets_after_a_quiet_period():
     a, now = Replica("grant t"), 0
     for pause in (100, 200, 400, 800, 1_600, 3_200, 6_400, 6_400):
         assert "c" not in copied(a, now).at(now + pause - 1).turn().told()
@@ -105,7 +108,7 @@ def test_the_pause_between_copies_doubles_up_to_a_bound_and_ends_with_the_need()
 
 
 @cases(("facts", "answers", "pause"), [({}, 1, 140), ({"has_callers": True}, 1, 5), (LEADS, 1, 0), ({}, 0, 0)])
-def test_a_copy_is_hurried_for_a_reader_or_the_leader(facts, answers, pause):
+def test_resync_backoff_is_shortened_for_waiting_callers_or_the_leader(facts, answers, pause):
     a = copied(Replica("grant t"), -10, 10).given(facts).hear("b", answers=answers)
     for ms in (pause - 1, pause):
         a.resync.turn(START + 1000 * ms)
@@ -124,7 +127,7 @@ def test_a_copy_is_hurried_for_a_reader_or_the_leader(facts, answers, pause):
     ],
 )
 @cases("code", [OWN, OTHER])
-def test_a_replica_that_can_never_be_helped_stops_and_any_other_logs(caplog, facts, accepts, stops, code):
+def test_diverged_replica_stops_only_if_it_can_never_resync(caplog, facts, accepts, stops, code):
     a = Replica("grant t", accept_changed_outcomes=accepts).given({"applier.abilities.snapshots": False} | facts)
     assert a.differ(code).turn().at(2_000).turn().stop.called == stops
     assert ("needs the code" in caplog.text) == ("replay.until" in facts and not stops)

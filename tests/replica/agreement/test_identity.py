@@ -1,4 +1,4 @@
-"""A part of a machine's code counts from its first use, and a name of release 0.4.0 stands for unchanged code."""
+"""Tests for code identity: a code part counts from its first use, and earlier releases' ids still match their code."""
 
 from unittest import mock
 
@@ -37,7 +37,7 @@ def is_granted(fleet):
 
 
 def as_release_040():
-    """Replicas that start meanwhile know only the earlier id."""
+    """Make replicas that start within this context use only the code id of release 0.4.0."""
 
     def earlier(machine):
         code = identity_of(machine).code
@@ -47,7 +47,7 @@ def as_release_040():
 
 
 @pytest.mark.slow
-def test_an_unused_part_costs_no_grant_and_is_not_asked_for(core):
+def test_changing_an_unused_code_part_keeps_the_grant_and_needs_no_old_code(core):
     fleet = Fleet(core, Converting)
     fleet.deploy(other_rate, *fleet.followers)
     fleet.add(1)
@@ -59,7 +59,7 @@ def test_an_unused_part_costs_no_grant_and_is_not_asked_for(core):
 
 
 @pytest.mark.slow_cases
-def test_the_first_use_of_a_part_is_sealed_before_any_replica_shows_it(core):
+def test_first_use_of_a_code_part_is_sealed_before_any_replica_exposes_the_outcome(core):
     fleet = Fleet(core, Converting)
     fleet.deploy(other_rate, *fleet.followers)
     for _ in range(20):
@@ -72,7 +72,7 @@ def test_the_first_use_of_a_part_is_sealed_before_any_replica_shows_it(core):
 
 
 @pytest.mark.slow
-def test_a_used_part_is_granted_and_then_asked_for(core):
+def test_changing_a_used_code_part_causes_code_needed_after_a_power_loss(core):
     fleet = Fleet(core, Converting)
     fleet.add(USING)
     fleet.run(1_000)
@@ -90,7 +90,7 @@ def test_a_used_part_is_granted_and_then_asked_for(core):
 
 
 @pytest.mark.slow_cases
-def test_an_upgrade_after_a_power_loss_needs_no_code_and_renews_the_grant(core):
+def test_upgrade_from_0_4_0_after_a_power_loss_needs_no_old_code_and_renews_the_grant(core):
     with as_release_040():
         fleet = Fleet(core, Converting)
     fleet.add(USING)
@@ -102,12 +102,12 @@ def test_an_upgrade_after_a_power_loss_needs_no_code_and_renews_the_grant(core):
 
 
 def in_both_releases(present, previous):
-    """Return the identities of one code in this release and in 0.5.0, whose ids are these letters."""
+    """Return the identities of the same code in this release and in 0.5.0.  Their ids repeat the given letters."""
     new = Identity(Code(present * 8, "shop"), b"4" * 8, previous=previous * 8)
     return new, Identity(Code(previous * 8, "shop"), b"4" * 8)
 
 
-def test_the_inner_tag_decides_where_there_is_one():
+def test_code_identities_are_compared_by_inner_tag_if_present_and_else_by_the_0_5_0_id():
     wheel, old_wheel = in_both_releases(b"a", b"w")
     checkout, old_checkout = in_both_releases(b"a", b"c")
     edited, _ = in_both_releases(b"b", b"w")
@@ -125,7 +125,7 @@ def test_a_grant_has_an_inner_tag_once_no_member_runs_release_050():
 
 @pytest.mark.slow
 @given(st.binary(min_size=8, max_size=8), st.text() | st.from_regex(r"x #[0-9a-f]{16}( rate| other)*", fullmatch=True))
-def test_any_stored_name_is_passed_on_unchanged(id, label):
+def test_any_stored_code_id_and_label_survive_a_read_write_round_trip(id, label):
     identity = identity_of(Converting())
     assert identity.read(id, label).plain() == (id, label) and identity.used <= {"rate"}
     assert identity.read(*identity.code.plain()) == identity.code

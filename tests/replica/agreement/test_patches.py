@@ -1,4 +1,7 @@
-"""Keyed objects heal by the rows that changed, and by the whole state wherever those may not suffice."""
+"""Tests for *patches*: diverged keyed objects copy only the changed rows, or the whole state if those may not suffice.
+
+In the `fleet` fixture, the follower `one` already runs different code.
+"""
 
 import sqlite3
 from contextlib import closing
@@ -55,7 +58,7 @@ Doubling = type(Account)("Account", (Account,), {"__module__": __name__, "RATE":
 
 
 class Rollout(Fleet):
-    """Three nodes with objects that no call uses.
+    """Three nodes with large "cold" objects, which make a full snapshot much larger than a patch.
 
     Attributes:
         copied: the bytes of all pieces that were sent.
@@ -133,7 +136,7 @@ def fleet(core, tmp_path):
     ],
     ids=str,
 )
-def test_whichever_code_has_changed_a_row_no_snapshot_is_made_or_copied(fleet, transition):
+def test_diverged_rows_are_patched_without_making_or_copying_a_snapshot(fleet, transition):
     fleet.run(300)
     before = [fleet.raft(id).snapshot_index for id in (fleet.first, fleet.one)]
     fleet.add(transition)
@@ -142,7 +145,7 @@ def test_whichever_code_has_changed_a_row_no_snapshot_is_made_or_copied(fleet, t
 
 
 @pytest.mark.slow
-def test_a_long_rollout_copies_each_change_about_once_and_leaves_nothing_behind(fleet):
+def test_long_rollout_copies_each_change_about_once_and_leaves_no_patches_behind(fleet):
     for number in range(12):
         fleet.call(f"key {number}", "put", Random(number).randbytes(5_000))
         fleet.call("warm", "add")
@@ -155,7 +158,7 @@ def test_a_long_rollout_copies_each_change_about_once_and_leaves_nothing_behind(
 
 
 @pytest.mark.slow
-def test_the_hand_over_and_the_last_node_copy_only_changes(fleet):
+def test_rollout_copies_only_patches_across_the_leadership_transfer_and_the_last_node(fleet):
     fleet.call("warm", "add")
     fleet.deploy(Doubling, fleet.other)
     assert fleet.call("warm", "add") == 4
@@ -167,7 +170,7 @@ def test_the_hand_over_and_the_last_node_copy_only_changes(fleet):
 
 
 @pytest.mark.slow_cases
-def test_a_patched_state_is_a_checkpoint_at_once(fleet):
+def test_patched_state_is_checkpointed_immediately(fleet):
     fleet.call("warm", "add")
     fleet.until(lambda: fleet.has(Status.HEALING, fleet.one))
     fleet.until(lambda: not fleet.has(Status.HEALING, fleet.one))
@@ -193,7 +196,7 @@ def test_a_crash_during_a_patch_returns_to_the_last_checkpoint(fleet, is_loaded)
 
 
 @pytest.mark.slow_cases
-def test_another_member_takes_the_place_of_a_lost_donor(fleet):
+def test_patch_is_fetched_from_another_member_if_its_source_crashes(fleet):
     fleet.muted.add(fleet.first)
     fleet.call("warm", "add")
     fleet.until(lambda: fleet.is_at(Stage.FETCHING))
@@ -210,7 +213,7 @@ def test_a_patch_that_is_never_fetched_is_dropped(fleet):
 
 
 @pytest.mark.slow
-def test_a_committed_row_that_the_donor_has_not_changed_needs_the_whole_state(fleet):
+def test_full_snapshot_is_copied_if_a_checkpointed_row_differs_outside_the_patch(fleet):
     machine = fleet.machines[fleet.one]
     machine.store.delete("objects", b"cold 1")
     machine.checkpoint(fleet.driver(fleet.one).applied + 100, 1, b"")
@@ -219,7 +222,7 @@ def test_a_committed_row_that_the_donor_has_not_changed_needs_the_whole_state(fl
 
 
 @pytest.mark.slow
-def test_a_difference_with_equal_code_needs_the_whole_state(core, tmp_path):
+def test_full_snapshot_is_copied_if_a_replica_diverges_with_identical_code(core, tmp_path):
     fleet = Rollout(core, tmp_path)
     fleet.machines[fleet.one].store.delete("objects", b"cold 1")
     fleet.call("cold 1", "add")
@@ -228,7 +231,7 @@ def test_a_difference_with_equal_code_needs_the_whole_state(core, tmp_path):
 
 
 @pytest.mark.slow
-def test_a_base_that_the_donor_has_forgotten_needs_the_whole_state(fleet, monkeypatch):
+def test_full_snapshot_is_copied_if_the_source_has_forgotten_the_patch_base(fleet, monkeypatch):
     monkeypatch.setattr(changes, "_MAX_BYTES", 0)
     fleet.cut.add(fleet.one)
     for _ in range(2):
@@ -239,7 +242,7 @@ def test_a_base_that_the_donor_has_forgotten_needs_the_whole_state(fleet, monkey
 
 
 @pytest.mark.slow
-def test_a_patch_is_bounded(fleet, monkeypatch):
+def test_full_snapshot_is_copied_if_the_patch_would_exceed_its_size_limit(fleet, monkeypatch):
     monkeypatch.setattr(patch_source, "_MAX_BYTES", 0)
     monkeypatch.setattr(patch_source, "_SHARE", 10**9)
     fleet.call("warm", "add")
@@ -247,7 +250,7 @@ def test_a_patch_is_bounded(fleet, monkeypatch):
 
 
 @pytest.mark.slow
-def test_no_patch_passes_a_skipped_entry(fleet):
+def test_full_snapshot_is_copied_if_the_patch_would_span_a_skipped_entry(fleet):
     fleet.cut.add(fleet.one)
     fleet.call("warm", "add")
     index = fleet.driver(fleet.first).applied
@@ -285,7 +288,7 @@ def test_member_survives_a_request_for_a_patch_while_a_snapshot_replaces_its_log
 
 
 @pytest.mark.slow
-def test_a_snapshot_of_deleted_objects_is_replaced(core, tmp_path, monkeypatch):
+def test_snapshot_is_replaced_by_a_smaller_one_after_most_objects_are_deleted(core, tmp_path, monkeypatch):
     monkeypatch.setattr(policy, "_SHRUNK_BYTES", 0)
     fleet = Rollout(core, tmp_path)
     driver = fleet.driver(fleet.first)

@@ -1,4 +1,7 @@
-"""While a `migrate` is pending, the new code decides no call and no timer, and the group keeps serving."""
+"""Tests for rollouts with a pending `migrate`: the new code executes no call or timer, yet the group keeps serving.
+
+The `wallets` fixture runs `Euros` with a balance of 100 on three nodes, as a single instance or as keyed objects.
+"""
 
 import runpy
 import traceback
@@ -72,7 +75,7 @@ class Declared(Cents):
 
 
 class Picky(Cents):
-    """Its `migrate` needs a new attribute, the present time, and an even balance."""
+    """Its `migrate` needs a new attribute, the current time, and an even balance."""
 
     def __init__(self):
         super().__init__()
@@ -171,7 +174,7 @@ def test_calls_timers_and_reads_keep_their_values_through_a_rollout(wallets, kin
 
 
 @pytest.mark.slow
-def test_a_wait_on_a_node_with_the_new_code_is_answered_by_the_old_code_and_outlasts_the_migration(wallets):
+def test_wait_on_an_upgraded_node_is_answered_by_old_code_and_survives_the_migration(wallets):
     wallets.roll_out(Cents, "n1", "n2")
     node = wallets.nodes["n1"]
     early, late, never = (
@@ -190,7 +193,7 @@ def test_a_wait_on_a_node_with_the_new_code_is_answered_by_the_old_code_and_outl
 
 
 @pytest.mark.slow
-def test_the_version_takes_effect_without_a_member_that_stays_down(wallets):
+def test_migration_runs_after_migration_wait_ms_if_a_member_stays_down(wallets):
     wallets.roll_out(Cents, "n1", "n2")
     wallets.call("deposit", 5)
     wallets.stop("n3")
@@ -206,7 +209,7 @@ def test_the_version_takes_effect_without_a_member_that_stays_down(wallets):
 
 
 @pytest.mark.slow
-def test_a_rollback_works_while_calls_wait(wallets):
+def test_rollback_works_while_calls_wait_for_a_pending_migration(wallets):
     wallets.roll_out(Cents, "n1", "n2")
     wallets.stop("n3")
     wallets.sleep(3)
@@ -237,7 +240,7 @@ def test_after_a_failed_migration_calls_wait_for_a_rollback_or_for_corrected_cod
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("kind", "ids"), [(Euros, ["n2"]), (Cents, IDS)])
-def test_a_read_of_a_proxy_outlasts_a_failed_migration(wallets, kind, ids, monkeypatch):
+def test_proxy_read_waits_out_a_failed_migration_until_a_rollback_or_fix(wallets, kind, ids, monkeypatch):
     def read(timeout):
         if wallets.is_keyed:
             return raftplug.objects(named(Euros), wallets.client(), timeout=timeout)["alice"].euros()
@@ -258,7 +261,7 @@ def test_a_read_of_a_proxy_outlasts_a_failed_migration(wallets, kind, ids, monke
 
 
 @pytest.mark.slow
-def test_a_call_with_an_unanswered_attempt_names_the_failed_migration(wallets):
+def test_outcome_unknown_error_mentions_the_failed_migration(wallets):
     wallets.force(Broken, "n1", "n2")
     wallets.call("deposit", 0)
     wallets.stop("n3")
@@ -267,7 +270,7 @@ def test_a_call_with_an_unanswered_attempt_names_the_failed_migration(wallets):
 
 
 @pytest.mark.slow
-def test_a_group_that_needs_the_old_code_promises_no_migration(wallets):
+def test_status_reports_code_needed_not_migration_waiting_if_the_old_code_is_needed(wallets):
     wallets.roll_out(Cents, "n1", "n2")
     for _ in range(5):
         wallets.call("deposit", 1)
@@ -281,7 +284,7 @@ def test_a_group_that_needs_the_old_code_promises_no_migration(wallets):
 
 
 @pytest.mark.slow
-def test_a_quorum_that_restarts_at_once_decides_nothing_before_the_last_node(wallets):
+def test_quorum_restarted_with_new_code_keeps_calls_and_timers_correct_until_the_last_node(wallets):
     wallets.call("deposit_later", 2, 7)
     wallets.stop()
     wallets.deploy(Cents, "n1", "n2")
@@ -293,7 +296,7 @@ def test_a_quorum_that_restarts_at_once_decides_nothing_before_the_last_node(wal
 
 
 @pytest.mark.slow_cases
-def test_a_call_that_a_crashed_leader_has_left_undecided_is_refused(core):
+def test_call_left_unexecuted_by_a_crashed_old_leader_fails_with_upgrade_pending(core):
     fleet = Fleet(core, named(Euros))
     fleet.add(["deposit", 100])
     fleet.deploy(named(Cents), *fleet.followers)
@@ -355,7 +358,7 @@ class WithoutStep(Cents):
         (WithoutStep, 1, True),
     ],
 )
-def test_under_protocol_7_a_step_is_pending_unless_it_is_empty_or_the_methods_test_for_it(kind, version, is_pending):
+def test_protocol_7_pauses_calls_unless_migrate_is_empty_or_methods_check_the_version(kind, version, is_pending):
     assert pauses(kind, version) == is_pending
 
 
@@ -364,27 +367,27 @@ def test_under_protocol_7_a_step_is_pending_unless_it_is_empty_or_the_methods_te
     [
         (Prepared, (), 1, True),
         (Cents, (1,), 1, False),
-        (Mills, (1,), 1, True),  # The line is left over from version 2.
+        (Mills, (1,), 1, True),  # The declaration is left over from version 2.
         (Mills, (2,), 1, True),
         (Mills, (2,), 2, False),
         (WithoutStep, (), 2, False),
     ],
 )
-def test_only_the_author_can_say_that_methods_serve_an_earlier_version(kind, served, version, is_pending):
+def test_calls_pause_for_a_migration_unless_serves_versions_covers_it(kind, served, version, is_pending):
     declared = type("Wallet", (kind,), {"serves_versions": served})
     assert pauses(declared, version, by_declaration=True) == is_pending
-    assert pauses(declared, version) == pauses(kind, version)  # Release 0.8.0 does not know the line.
+    assert pauses(declared, version) == pauses(kind, version)  # Release 0.8.0 ignores `serves_versions`.
     assert "serves_versions" not in vars(declared())
 
 
 @pytest.mark.parametrize("served", [1, "1", (0,), (3,), (True,), None, [1]])
-def test_a_wrong_declaration_gets_a_warning_and_calls_wait(served, caplog):
+def test_invalid_serves_versions_logs_a_warning_and_calls_still_pause(served, caplog):
     assert pauses(type("Wallet", (Cents,), {"serves_versions": served}), 1, by_declaration=True)
     assert "write a tuple of earlier versions, such as (1,)" in caplog.text
 
 
 @pytest.mark.parametrize("initial", [["v1"], ("v1",)])
-def test_a_class_may_keep_its_own_state_under_the_name_of_the_declaration(initial, caplog):
+def test_state_attribute_named_serves_versions_is_not_treated_as_a_declaration(initial, caplog):
     class Gateway(raftplug.Replicated):
         serves_versions = initial
 
@@ -398,7 +401,7 @@ def test_a_class_may_keep_its_own_state_under_the_name_of_the_declaration(initia
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("kind", [Declared, Prepared])
-def test_calls_wait_unless_the_class_has_the_line_and_the_log_names_it(wallets, kind, caplog):
+def test_calls_wait_during_a_rollout_and_the_log_suggests_serves_versions_unless_declared(wallets, kind, caplog):
     wallets.roll_out(kind, "n1", "n2")
     wallets.stop("n3")
     call = wallets.nodes["n1"].propose(wallets.request(["deposit", 5]))
@@ -413,7 +416,7 @@ def test_calls_wait_unless_the_class_has_the_line_and_the_log_names_it(wallets, 
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("ending", ["stop", "kill"])
-def test_a_migrate_that_raises_halts_the_rollout_at_its_first_node_until_its_cause_has_gone(wallets, ending, caplog):
+def test_failing_trial_migration_keeps_the_first_node_unready_until_migrate_succeeds(wallets, ending, caplog):
     wallets.call("deposit", 1)
     getattr(wallets, ending)("n1")
     wallets.deploy(Picky, "n1")
@@ -434,7 +437,7 @@ def test_a_migrate_that_raises_halts_the_rollout_at_its_first_node_until_its_cau
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("is_keyed", [False, True])
-def test_an_upgrade_does_not_stop_a_group_that_serves_after_a_failed_migration(tmp_path, is_keyed):
+def test_upgrade_from_0_7_0_keeps_a_group_serving_despite_its_failed_migration(tmp_path, is_keyed):
     class Harmless(Euros):
         version = 2
         migrate = Broken.migrate
@@ -442,7 +445,7 @@ def test_an_upgrade_does_not_stop_a_group_that_serves_after_a_failed_migration(t
     with Wallets(tmp_path) as wallets:
         wallets.is_keyed = is_keyed
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(Upgrades, "is_missing", lambda _, version: version > 6)  # As beside release 0.7.0.
+            patch.setattr(Upgrades, "is_missing", lambda _, version: version > 6)  # As if a member ran release 0.7.0.
             wallets.deploy(Euros, *IDS)
             wallets.call("deposit", 100)
             wallets.force(Harmless, *IDS)
@@ -457,7 +460,7 @@ def test_an_upgrade_does_not_stop_a_group_that_serves_after_a_failed_migration(t
         assert wallets.nodes["n1"]._runtime.loop.drivers["a"].sessions.protocol.version == 8
 
 
-def test_a_group_that_the_previous_rules_let_serve_unmigrated_also_serves_after_an_edit(tmp_path):
+def test_unmigrated_group_exempted_by_0_8_0_keeps_serving_after_a_code_change(tmp_path):
     class Exempt(Euros):
         version = 2
 
@@ -478,7 +481,7 @@ def test_a_group_that_the_previous_rules_let_serve_unmigrated_also_serves_after_
 
     with Wallets(tmp_path, peers=["n1"]) as wallets:
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(Upgrades, "is_missing", lambda _, version: version > 7)  # As beside release 0.8.0.
+            patch.setattr(Upgrades, "is_missing", lambda _, version: version > 7)  # As if a member ran release 0.8.0.
             wallets.deploy(Euros, "n1")
             wallets.call("deposit", 100)
             wallets.force(Exempt, "n1")
@@ -489,15 +492,15 @@ def test_a_group_that_the_previous_rules_let_serve_unmigrated_also_serves_after_
         assert (wallets.euros(), wallets.version()) == (102, 1)
 
 
-def test_a_trial_does_not_begin_in_the_middle_of_a_turn(wallets, monkeypatch):
-    """A slow one hands the loop to another thread, which would collect the group's write a second time."""
+def test_trial_migration_does_not_run_in_the_middle_of_a_loop_iteration(wallets, monkeypatch):
+    """A slow trial hands the loop to another thread, which would collect the group's write a second time."""
     callers, end = [], Trial._end
     monkeypatch.setattr(Trial, "_end", lambda *given: callers.extend(traceback.extract_stack()) or end(*given))
     wallets.roll_out(Cents, "n1")
     assert callers and "_try_migration" not in [each.name for each in callers]
 
 
-def test_accepted_changes_do_not_run_new_methods_before_their_migrate(tmp_path):
+def test_accept_changed_outcomes_does_not_run_new_methods_before_migrate(tmp_path):
     with Wallets(tmp_path, peers=["n1"], settings=Settings(accept_changed_outcomes=1)) as wallets:
         wallets.deploy(Euros, "n1")
         wallets.call("deposit", 50)
@@ -512,12 +515,12 @@ def test_accepted_changes_do_not_run_new_methods_before_their_migrate(tmp_path):
         assert wallets.euros() == 50
 
 
-def test_no_leader_waives_outcomes_before_its_migrate(tmp_path):
+def test_leader_with_a_pending_migration_does_not_waive_outcomes(tmp_path):
     with Wallets(tmp_path, settings=Settings(accept_changed_outcomes=1)) as wallets:
         wallets.deploy(Euros, *IDS)
         wallets.call("deposit", 50)
         wallets.sleep(1)
-        wallets.call("deposit", 5)  # No snapshot has this one.
+        wallets.call("deposit", 5)  # This call is in no snapshot.
         for id in IDS:
             wallets.kill(id)
         wallets.deploy(Cents, *IDS)
@@ -528,7 +531,7 @@ def test_no_leader_waives_outcomes_before_its_migrate(tmp_path):
         assert wallets.euros() == 56
 
 
-def test_the_early_save_is_prompt_and_precedes_each_answer(wallets):
+def test_last_voter_with_old_code_saves_its_state_promptly_before_each_answer(wallets):
     wallets.roll_out(Cents, "n1", "n2")
     wallets.call("deposit", 1)
     driver = inside(wallets.nodes["n3"]).loop.drivers["a"]
@@ -570,7 +573,7 @@ def test_no_early_save_is_made_or_awaited_if_snapshots_are_off(tmp_path):
         assert driver.compaction.saved_index() < driver.applier.changed
 
 
-def test_calls_do_not_wait_again_for_a_save_that_takes_too_long(wallets, monkeypatch, caplog):
+def test_calls_stop_waiting_for_early_saves_after_one_times_out(wallets, monkeypatch, caplog):
     monkeypatch.setattr(early_save.Compaction, "save_unsealed", lambda *_: True)
     wallets.roll_out(Cents, "n1", "n2")
     wallets.call("deposit", 1, timeout=5)
@@ -630,21 +633,23 @@ def pauses(kind, version=1, by_declaration=False):
         ("self.b = sum(self.a)", "self.a.append(n)\nif NEW: self.b += n", "len(self.a)", False),
     ],
 )
-def test_a_test_of_the_version_counts_only_if_it_governs_each_use(tmp_path, step, write, read, is_pending):
+def test_version_check_avoids_the_pause_only_if_it_guards_every_use_of_migrated_state(
+    tmp_path, step, write, read, is_pending
+):
     path = tmp_path / "edited.py"
     path.write_text(source_of(step, write, read))
     assert pauses(runpy.run_path(str(path))["Edited"]) == is_pending
 
 
 @pytest.mark.parametrize(("parts", "is_pending"), [(TIMER, True), (RENAME, False)])
-def test_without_source_only_a_rename_avoids_the_pause(parts, is_pending):
+def test_without_source_code_only_an_attribute_rename_avoids_the_migration_pause(parts, is_pending):
     namespace = {"__name__": "edited"}
     exec(source_of(*parts), namespace)  # noqa: S102
     assert pauses(namespace["Edited"]) == is_pending
 
 
 @pytest.mark.slow_cases
-def test_a_rollout_may_go_on_while_an_inherited_call_waits_for_the_migration(wallets):
+def test_node_becomes_ready_while_an_inherited_call_waits_for_the_migration(wallets):
     leader = wallets.client().status()["leader"]
     follower, absent = (id for id in IDS if id != leader)
     wallets.stop(absent)
@@ -658,6 +663,6 @@ def test_a_rollout_may_go_on_while_an_inherited_call_waits_for_the_migration(wal
 
 
 @pytest.mark.parametrize(("served", "is_warned"), [((1, 2), True), (range(1, 3), True), ((2,), True), ((1,), False)])
-def test_a_declaration_that_would_waive_the_wait_of_the_next_migration_gets_a_warning(served, is_warned, caplog):
+def test_serves_versions_that_includes_the_current_version_logs_a_warning(served, is_warned, caplog):
     assert pauses(type("Wallet", (Cents,), {"serves_versions": served}), 1, by_declaration=True) == (1 not in served)
     assert ("remove 2 from Wallet.serves_versions" in caplog.text) == is_warned

@@ -1,4 +1,7 @@
-"""What members tell each other about their code and their state, and when a rollout may go on."""
+"""Tests for the reports that members exchange about their code and state, and for a replica's rollout readiness.
+
+`support.lone_replica.Replica` explains the log notation, such as "grant t | seal:2".
+"""
 
 import pytest
 
@@ -26,17 +29,17 @@ def test_a_malformed_report_is_refused(fields):
 
 
 @cases(("number", "nonce", "proven"), [(4, 1, 0), (5, 1, 0), (6, 1, 7), (1, 2, 7)])
-def test_a_report_replaces_only_an_earlier_one_or_that_of_another_process(number, nonce, proven):
+def test_report_replaces_the_previous_one_only_if_newer_or_from_a_restarted_process(number, nonce, proven):
     a = Replica().hear("b", number=5).hear("b", nonce, number=number, proven=7)
     assert a.reports.current()["b"].proven == proven and not a.given({"raft.term": 2}).reports.current()
 
 
-def test_only_questions_of_members_are_answered_and_only_asked_ones_count():
+def test_report_requests_of_non_members_and_answers_to_unsent_requests_are_ignored():
     a = Replica().hear("bx", answers=0).hear("b", answers=1).hear("c", answers=2).hear("b", answers=0)
     assert [*a.told()] == ["b"] and a.reports.answered == {"b": 1, "c": 0}
 
 
-def test_the_leader_knows_a_divergence_until_it_is_healed_or_its_term_ends():
+def test_leader_tracks_a_divergence_until_it_is_healed_or_the_term_ends():
     a = Replica()
     assert not a.hear(divergence=DIVERGENCE).divergences.known
     assert [*a.given(LEADS).hear(divergence=DIVERGENCE).hear("b").turn().divergences.known] == ["c"]
@@ -44,12 +47,12 @@ def test_the_leader_knows_a_divergence_until_it_is_healed_or_its_term_ends():
 
 
 @cases("wanted", range(4))
-def test_a_snapshot_is_made_on_request_only_of_a_proven_state(wanted):
+def test_requested_snapshot_is_made_only_for_a_proven_index(wanted):
     assert Replica("grant t").hear(wanted=wanted).compaction.want.called == (wanted in (1, 2))
 
 
 @cases(("time", "then"), [(0, 2), (5, 6), (LIMIT - 1, LIMIT - 1)])
-def test_a_members_own_word_on_its_code_is_later_than_hearsay(time, then):
+def test_members_own_report_of_its_code_overrides_second_hand_reports(time, then):
     a = Replica("grant t").hear("b", codes=[["c", time, OTHER.id], ["x", 1, b""]]).hear("c")
     assert a.reports.codes == {"b": (2, OWN.id), "c": (then, OWN.id)}
 
@@ -63,7 +66,7 @@ def test_a_members_own_word_on_its_code_is_later_than_hearsay(time, then):
         (3, {"compaction.can_make": False, Status.STOPPING: True}, 0, False),
     ],
 )
-def test_a_report_offers_only_proven_states_and_a_lead_that_can_be_taken(stored, facts, available, may_lead):
+def test_report_offers_only_proven_states_and_sets_may_lead_only_if_able(stored, facts, available, may_lead):
     a = Replica("grant t").given(facts | {"store.current": from_fields(snapshot(stored))})
     told = a.hear(answers=0).told()["b"]
     assert (told.available, bool(told.offer), told.may_lead, told.revoked) == (available, stored < 3, may_lead, 2)
@@ -82,29 +85,29 @@ def test_a_report_offers_only_proven_states_and_a_lead_that_can_be_taken(stored,
         ("grant", {"verifier.distrust_until": NEVER}, True),
     ],
 )
-def test_news_is_repeated_each_heartbeat_until_the_leader_answers(log, facts, tells):
+def test_unusual_state_is_reported_every_heartbeat_until_the_leader_answers(log, facts, tells):
     a = Replica(log).given(facts)
     assert [bool(a.at(ms).turn().sent) for ms in (0, 99, 100)] == [tells, False, tells]
     assert a.agreement.deadline() == (START + 200_000 if tells else NEVER)
     assert not a.hear("b").at(200).turn().sent
 
 
-def test_a_report_names_the_revocation_and_not_a_later_entry():
+def test_report_contains_the_index_of_the_revocation_not_of_a_later_entry():
     assert Replica("grant revoke n").hear(answers=0).told()["b"].revoked == 2
 
 
-def test_the_leader_is_told_when_a_member_trusts_grants_again():
+def test_member_reports_to_the_leader_when_its_nondeterminism_flag_expires():
     a = Replica().given({"verifier.distrust_until": START + 900_000}).turn().hear("b").turn()
     assert a.agreement.deadline() == START + 900_000 and not a.at(900).turn().told()["b"].saw_nondeterminism
 
 
 @cases(("log", "due"), [("grant", NEVER), ("revoke", 0)])
-def test_progress_needs_a_turn_only_without_a_grant(log, due):
+def test_applying_entries_schedules_an_agreement_turn_only_without_a_grant(log, due):
     assert Replica(log).turn().write("t").apply().agreement.deadline() == due
 
 
 @cases("status", [Status.WITNESS, Status.JOINING, Status.FAILED])
-def test_a_replica_without_a_machine_takes_no_part(status):
+def test_witness_joining_or_failed_replica_ignores_reports(status):
     a = Replica("| revoke").given({status: True}).turn()
     a.agreement.receive("b", 1, constants.REPORT, b"junk", None)
     assert a.agreement.deadline() == NEVER and not a.compaction.turn.called
@@ -125,11 +128,11 @@ def test_a_replica_without_a_machine_takes_no_part(status):
         ("revoke | t seal:2", LEADS, False),
     ],
 )
-def test_a_rollout_waits_for_the_outcomes_that_were_decided_without_this_member(log, facts, is_ready):
+def test_is_ready_requires_a_leader_and_catching_up_with_the_sealed_outcomes(log, facts, is_ready):
     assert Replica(log).given(facts).agreement.is_ready() == is_ready
 
 
-def test_readiness_follows_the_first_answer_of_each_leader():
+def test_is_ready_waits_for_the_last_index_in_each_new_leaders_first_report():
     assert not Replica().write("revoke", commits=False).agreement.is_ready()
     a = Replica("revoke | n").turn().hear("b", last=2).turn()
     assert not a.agreement.is_ready() and a.apply().hear("b", last=9).turn().agreement.is_ready()

@@ -1,4 +1,8 @@
-"""What the parts of the agreement do about a damaged state or snapshot, their own or another member's."""
+"""Tests for how outcome agreement handles a damaged state or snapshot, on this replica or on another member.
+
+A replica that finds its files damaged *retracts* its outcomes, which lets a healthy majority waive their seals.
+`support.lone_replica.Replica` explains the log notation, such as "grant t | seal:2".
+"""
 
 from types import SimpleNamespace
 from unittest.mock import Mock
@@ -31,13 +35,13 @@ def doubted(replica):
 
 
 @cases("is_edit", [False, True])
-def test_only_a_difference_with_equal_code_has_both_sides_check_their_files(is_edit):
+def test_divergence_triggers_a_file_check_on_both_sides_only_with_identical_code(is_edit):
     one = Replica("grant t").given(HAS_FILES).differ(OTHER if is_edit else OWN)
     other = Replica("grant t").given(HAS_FILES).hear("b", divergence=differs_at(2, is_edit))
     assert one.context.damage.is_suspected == other.context.damage.is_suspected == (not is_edit)
 
 
-def test_each_reported_difference_causes_one_check():
+def test_each_reported_divergence_triggers_only_one_file_check():
     a = Replica("grant t t").hear("b", divergence=differs_at(2)).given(HAS_FILES)
     assert not a.hear("b", divergence=differs_at(2)).context.damage.is_suspected
     assert a.hear("b", divergence=differs_at(3)).context.damage.is_suspected
@@ -49,19 +53,19 @@ def test_a_state_that_may_be_damaged_is_not_offered(facts, is_offered):
     assert bool(a.hear(answers=0).told()["b"].offer) == is_offered
 
 
-def test_a_suspected_state_becomes_neither_snapshot_nor_patch():
+def test_state_suspected_of_damage_is_not_used_for_a_snapshot_or_patch():
     a = Replica("grant t").given(SUSPECTED).hear("b", wanted=2).hear("c", wanted=2, since=1)
     assert not a.compaction.want.called and not a.donor.ask.called
 
 
-def test_suspected_files_are_replaced_only_after_their_check():
+def test_files_suspected_of_damage_are_replaced_only_after_their_check():
     a = Replica("grant t").given(HAS_FILES).differ(OWN).turn().hear("b", available=2, offer=snapshot(2))
     assert not a.at(50).turn().installer.copy.called
     a.context.damage.is_suspected = False
     assert a.at(100).turn().installer.copy.called
 
 
-def test_a_rollout_waits_for_a_rebuild():
+def test_replica_is_not_ready_while_it_rebuilds_a_damaged_state():
     a = Replica("grant t")
     assert a.agreement.is_ready()
     a.context.damage.found("a bad page", STATE)
@@ -75,28 +79,28 @@ def test_a_rollout_waits_for_a_rebuild():
     ("fields", "omitted"),
     [({}, 4), ({"since": 1}, 2), ({"patch": [1]}, 2), ({"retracted": 7}, 1), ({"awaits_migration": True}, 0)],
 )
-def test_a_report_omits_only_its_unused_last_fields(fields, omitted):
+def test_encoded_report_omits_only_unused_trailing_fields(fields, omitted):
     body = REPORT._replace(**fields).encode()
     assert len(codec.decode(body)) == len(REPORT) - omitted
     assert {name: getattr(Report.decode(body), name) for name in fields} == fields
 
 
 @cases(("before", "after"), [(0, 3), (9, 9)])
-def test_a_retraction_covers_all_that_was_executed_and_never_shrinks(before, after):
+def test_retraction_covers_all_executed_entries_and_never_shrinks(before, after):
     a = Replica("grant t t").given({"replay.record.retracted": before})
     a.verifier.retract()
     assert a.hear(answers=0).told()["b"].retracted == after
 
 
 @cases(("code", "entries"), [(OWN, [2, 3]), (OTHER, None)])
-def test_a_damaged_replica_that_differs_doubts_its_reads_but_retracts_nothing(code, entries):
+def test_already_diverged_replica_marks_entries_in_doubt_but_retracts_nothing(code, entries):
     a = Replica("grant t t").differ(code)
     a.verifier.retract()
     assert (doubted(a), a.verifier.retracted, a.verifier.distrust_until) == (entries, 0, 0)
 
 
 @cases(("retracted", "entries"), [(2, None), (3, [2, 3])])
-def test_the_code_is_not_blamed_for_a_difference_from_retracted_outcomes(retracted, entries):
+def test_divergence_from_retracted_outcomes_is_not_blamed_on_nondeterminism(retracted, entries):
     healthy = Replica("grant t t").differ(OWN).hear("b", retracted=retracted)
     rebuilt = Replica("grant t t").given({"replay.record.retracted": retracted}).differ(OWN)
     for a in (healthy, rebuilt):
@@ -104,34 +108,34 @@ def test_the_code_is_not_blamed_for_a_difference_from_retracted_outcomes(retract
 
 
 @cases(("retracted", "needed", "entries"), [(1, OWN, None), (2, None, [2, 2])])
-def test_a_recorded_outcome_binds_a_replay_unless_it_is_retracted(retracted, needed, entries):
+def test_replay_must_match_a_recorded_outcome_unless_it_is_retracted(retracted, needed, entries):
     a = Replica("grant t seal:2").given({"replay.record.retracted": retracted})
     a.verifier.differ_from_record(2)
     assert (a.verifier.needed_code, doubted(a), a.replay.forget_outcomes.called) == (needed, entries, not needed)
 
 
 @cases(("code", "needed"), [(OWN, None), (FIXED, FIXED)])
-def test_a_replay_that_differs_from_an_unsealed_retracted_outcome_awaits_a_seal_or_a_copy(code, needed):
+def test_replay_that_differs_from_an_unsealed_retracted_outcome_is_unproven(code, needed):
     a = Replica("grant t", code).given({"replay.record.retracted": 2})
     a.verifier.differ_from_record(2)
     assert (a.verifier.is_proven, a.verifier.needed_code, a.replay.forget_outcomes.called) == (False, needed, False)
 
 
-def test_a_retracted_outcome_does_not_yield_to_a_seal_that_has_other_results_than_the_replay():
+def test_replay_that_differs_from_both_a_retracted_outcome_and_its_seal_is_diverged():
     a = Replica("grant t").given({"replay.record.retracted": 2}).write("seal:2", sums=[12345]).apply()
     assert a.verifier.is_proven
     a.verifier.differ_from_record(2)
     assert a.verifier.needed_code == OWN
 
 
-def test_a_rebuilt_leader_does_not_seal_a_replay_that_differs_from_its_answers():
+def test_rebuilt_leader_is_diverged_if_its_replay_differs_from_its_earlier_answers():
     a = Replica("grant t").given({"replay.record.retracted": 2, "replay.first_difference": 2} | LEADS)
     a.verifier.update()
     assert a.verifier.needed_code == OWN
 
 
 @cases(("own", "other", "waives"), [(0, 2, True), (2, 0, True), (2, 2, False)])
-def test_only_a_voter_that_has_retracted_nothing_overrules_a_seal(own, other, waives):
+def test_waiving_a_seal_requires_a_voter_that_has_retracted_nothing(own, other, waives):
     a = Replica("revoke t").given({"replay.record.retracted": own}).differ(OWN)
     assert (a.hear("b", divergence=differs_at(2), retracted=other).lead() == "waive") == waives
 
@@ -158,19 +162,19 @@ def test_a_waiver_keeps_the_record_of_retracted_outcomes(retracted):
         pytest.param(OTHER, "bcd", {}, False, id="the leader has other code"),
     ],
 )
-def test_only_an_intact_leader_among_most_voters_with_a_state_overrules_a_seal(code, differing, facts, waives):
+def test_seal_is_waived_only_by_an_undamaged_leader_with_a_majority_of_full_voters(code, differing, facts, waives):
     a = Replica("revoke t", members="abcde").differ(code).hear(differing, divergence=differs_at(2))
     assert (a.hear("e", retracted=2).given(facts).lead() == "waive") == waives
 
 
 @cases("retracted", [1, 2])
-def test_a_sole_member_that_differs_stops_even_if_it_has_retracted_the_outcome(retracted):
+def test_diverged_sole_member_stops_even_if_it_has_retracted_the_outcome(retracted):
     a = Replica("revoke t", members="a").given({"replay.record.retracted": retracted}).differ(OWN)
     assert a.turn().stop.called and not doubted(a)
     assert a.agreement.problem.code == "code_needed"
 
 
-def test_a_replica_that_has_retracted_and_gets_no_help_from_the_others_says_so(caplog):
+def test_replica_that_has_retracted_logs_when_no_member_has_a_state_to_copy(caplog):
     Replica("revoke t").given({"replay.record.retracted": 2}).differ(OWN).turn().at(2_000).turn()
     assert "no member has a state to copy" in caplog.text
 
@@ -180,7 +184,7 @@ def test_a_replica_that_has_retracted_and_gets_no_help_from_the_others_says_so(c
 LOADING = {"installer.loading": SimpleNamespace(is_patch=False)}
 
 
-def test_a_replica_whose_snapshot_is_lost_asks_for_the_same_state_and_blames_no_code():
+def test_replica_with_a_corrupt_snapshot_requests_a_copy_and_reports_state_damaged():
     a = Replica("grant t seal:2").given(LOADING | {"raft.snapshot_index": 2})
     a.installer.report_damage = Mock()
     a.resync.load(Unreadable(from_fields(snapshot(2)), Corrupt("a bad piece")))
@@ -206,7 +210,7 @@ def test_an_unreadable_snapshot_is_an_error_unless_the_replica_can_wait_for_a_co
         Replica(**options).given(facts).resync.load(Unreadable(from_fields(snapshot(1)), error("a bad piece")))
 
 
-def test_an_intact_snapshot_of_other_code_that_does_not_load_is_no_damage_and_ends_no_distrust():
+def test_unloadable_snapshot_from_other_code_is_reported_as_needed_code_not_as_damage():
     a = Replica("grant t seal:2").given(LOADING | {"verifier.distrust_until": START + 1})
     error = MachineFailed("set_snapshot raised")
     error.__cause__ = KeyError("a new field")

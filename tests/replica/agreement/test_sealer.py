@@ -1,4 +1,7 @@
-"""Each condition under which a leader seals, grants, releases, waives or hands over."""
+"""Tests for `Sealer`: when a leader logs a seal, grant, release or waiver, and when it transfers leadership.
+
+`support.lone_replica.Replica` explains the log notation, such as "grant t | seal:2".
+"""
 
 import pytest
 
@@ -25,18 +28,18 @@ WITNESS = {"raft.configuration": Configuration([*"abc"], witnesses=["c"])}
         ("t | n", 0, {}, ""),
     ],
 )
-def test_seals_begin_once_the_machine_has_applied_the_earlier_log(log, strict, facts, done):
+def test_first_seal_entry_is_logged_once_the_leader_has_applied_the_earlier_log(log, strict, facts, done):
     assert Replica(log, strict_outcomes=strict).given(facts).lead() == done
 
 
 @cases(("log", "done"), [("t n", "grant compare"), ("grant | n", "")])
-def test_a_snapshot_counts_as_a_state_once_it_is_loaded(log, done):
+def test_first_grant_is_followed_by_a_compare_if_a_snapshot_holds_earlier_state(log, done):
     (a := Replica(log).hear()).log.compact(2)
     assert a.lead() == done
 
 
 @cases(("waits", "open_term"), [(True, 0), (False, NEVER)])
-def test_a_group_that_waits_for_seals_takes_no_proposal_while_a_member_is_silent(waits, open_term):
+def test_group_that_needs_seals_accepts_no_proposal_while_a_members_protocol_is_unknown(waits, open_term):
     a = Replica("n").given(SILENT | {"upgrades.waits_for_seals": waits})
     assert (a.lead(), a.leadership.open_term) == ("", open_term)
 
@@ -44,7 +47,7 @@ def test_a_group_that_waits_for_seals_takes_no_proposal_while_a_member_is_silent
 @cases(
     ("facts", "due"), [({}, START + 100_000), ({"raft.quiesced": 1}, NEVER), ({"context.node.protocol_of": 0}, NEVER)]
 )
-def test_a_group_without_seals_looks_again_unless_it_rests(facts, due):
+def test_leader_without_seals_rechecks_member_protocols_unless_quiesced(facts, due):
     a = Replica("n").given(SILENT | facts)
     assert not a.lead() and a.agreement.deadline() == due
 
@@ -86,7 +89,7 @@ def test_a_group_without_seals_looks_again_unless_it_rests(facts, due):
         ("revoke | t", EDITED, EDITED | {"is_stranded": True}, {}, "execute", 1),
         ("revoke | t", EDITED, EDITED, {"lost": "bc"}, "execute", 1),
         ("revoke t seal:2 | t", EDITED | {"proven": 2}, EDITED | {"proven": 1}, {}, "to b", 0),
-        ("grant revoke | t", EDITED, None, WITNESS, "to b", 0),  # Of two halves, the newer code.
+        ("grant revoke | t", EDITED, None, WITNESS, "to b", 0),  # In a tie, the newer code wins.
         ("grant* revoke | t", EDITED, None, WITNESS, "execute", 1),
         ("grant* | t revoke", {"code": OTHER.id}, {}, {}, "to b", 0),
         ("grant* | t revoke", {"proven": 2}, {"proven": 1}, {}, "to b", 0),
@@ -94,7 +97,9 @@ def test_a_group_without_seals_looks_again_unless_it_rests(facts, due):
         ("| revoke", {"proven": 2}, {}, {"verifier.needed_code": OTHER}, "to b", 0),
     ],
 )
-def test_what_a_leader_does_next_and_whether_it_takes_proposals(log, b, c, facts, done, open_term):
+def test_leaders_next_action_and_proposal_acceptance_follow_its_log_and_member_reports(
+    log, b, c, facts, done, open_term
+):
     a = Replica(log).given(facts)
     for id, report in {"b": b, "c": c}.items():
         if report is not None:
@@ -103,7 +108,7 @@ def test_what_a_leader_does_next_and_whether_it_takes_proposals(log, b, c, facts
 
 
 @cases(("log", "open_term"), [("grant", NEVER), ("grant*", 0), ("grant revoke", 0), ("n", None)])
-def test_a_follower_is_ready_to_take_proposals_only_under_its_grant(log, open_term):
+def test_follower_is_prepared_to_accept_proposals_only_while_its_code_has_the_grant(log, open_term):
     assert Replica(log).turn().leadership.open_term == open_term
 
 
@@ -117,19 +122,19 @@ def test_a_silent_member_is_asked_each_heartbeat_for_one_election_timeout():
 
 
 @cases(("distrust_until", "done"), [(0, "to c"), (NEVER, "execute")])
-def test_a_leader_yields_to_a_majority_that_has_differed_unless_it_has_too(distrust_until, done):
+def test_leader_yields_to_a_majority_that_saw_nondeterminism_unless_it_saw_some_too(distrust_until, done):
     a = Replica("revoke | t").given({"verifier.distrust_until": distrust_until})
     assert a.hear(saw_nondeterminism=True, refuses_grants=True).lead() == done
 
 
 @cases(("learners", "lost", "done"), [("", "", "to d"), ("", "e", "to d"), ("ef", "", "execute")])
-def test_only_voters_make_the_majority_and_only_its_members_succeed(learners, lost, done):
+def test_leader_yields_only_to_a_live_voter_of_a_majority_with_other_code(learners, lost, done):
     members = Configuration([*"abcd", "g" if learners else "e"], learners=[*learners])
     a = Replica("revoke | t").given({"raft.configuration": members, "lost": lost})
     assert a.hear("bg").hear("cdef", **EDITED).lead() == done
 
 
-def test_writes_wait_for_a_successor_once_for_twenty_timeouts():
+def test_writes_wait_only_once_and_for_twenty_election_timeouts_for_a_successor():
     a = Replica("revoke | t")
     turns = [a.at(ms).hear(**EDITED, may_lead=False).lead() for ms in (0, 9_999, 10_000, 10_001)]
     assert turns == ["", "", "execute", "execute"] and "different code" in a.agreement.notes()[0]
@@ -137,7 +142,7 @@ def test_writes_wait_for_a_successor_once_for_twenty_timeouts():
     assert not a.given({"raft.role": FOLLOWER}).agreement.notes()
 
 
-def test_a_successor_must_have_reported_since_the_pause_and_within_a_timeout():
+def test_successor_is_chosen_only_if_its_report_is_recent_and_follows_the_write_pause():
     a = Replica("revoke | t").hear(**EDITED)
     assert [a.at(1).lead(), a.hear(**EDITED).lead(), a.at(501).lead(), a.at(502).lead()] == ["", "to c", "to b", ""]
 
@@ -158,25 +163,25 @@ def test_a_successor_must_have_reported_since_the_pause_and_within_a_timeout():
         ("t grant* t revoke", {}, "seal:2"),
     ],
 )
-def test_a_batch_goes_on_only_with_entries_that_it_can_execute(log, facts, done):
+def test_unsealed_batch_continues_only_with_entries_that_the_leader_can_execute(log, facts, done):
     a = Replica(f"revoke | {log}", strict_outcomes=1).hear()
     assert a.lead() == "execute" and a.apply().given(facts).lead() == done
 
 
 @cases(("log", "ms", "done"), [("t t t", 99, "execute"), ("t t t", 100, "seal:3"), ("t t", 0, "seal:3")])
-def test_a_batch_takes_no_later_entries_and_begins_no_job_after_a_heartbeat(log, ms, done):
+def test_unsealed_batch_takes_no_later_entries_and_is_sealed_after_a_heartbeat(log, ms, done):
     a = Replica(f"revoke | {log}", strict_outcomes=1).hear()
     assert a.lead() == a.apply().lead() == a.write("t").at(ms).lead() == "execute" and a.apply().lead() == done
 
 
-def test_a_grant_needs_no_batch():
+def test_leader_with_a_grant_executes_entries_without_waiting_for_a_seal():
     a = Replica("grant | t t").hear()
     assert a.lead() == "execute" and not a.agreement.notes()
     assert [a.apply().lead(), a.at(200).lead()] == ["", "seal:2"]
 
 
 @cases(("writes", "ms"), [(0, 200), (1, 400), (30, 2_000)])
-def test_under_a_grant_a_seal_follows_a_pause_or_twenty_heartbeats(writes, ms):
+def test_seal_under_a_grant_is_logged_after_a_pause_in_writes_or_twenty_heartbeats(writes, ms):
     a, now = Replica("grant t"), 0
     while not a.at(now).lead() and now < 3_000:
         if (now := now + 100) <= 100 * writes:
@@ -188,12 +193,12 @@ def test_under_a_grant_a_seal_follows_a_pause_or_twenty_heartbeats(writes, ms):
     ("log", "compared", "done"),
     [("grant t t", 1, ""), ("grant t t t", 1, "seal:4"), ("grant t t", 2, "seal:2"), ("revoke t t", 2, "seal:3")],
 )
-def test_a_stable_machine_is_sealed_at_a_digest_or_after_many_entries(monkeypatch, log, compared, done):
+def test_stable_transitions_machine_is_sealed_at_a_digest_or_after_many_entries(monkeypatch, log, compared, done):
     monkeypatch.setattr("raftplug.replica.agreement.sealer._SEAL_ENTRIES", 3)
     assert Replica(log, FIXED).given({"trail.compared": compared}).lead() == done
 
 
-def test_an_alarm_only_advances_the_turn_and_only_on_the_leader():
+def test_sealer_notice_only_moves_the_deadline_earlier_and_only_on_the_leader():
     (a := Replica("grant t")).sealer.notice()
     assert a.sealer.due == NEVER and not a.lead()
     for due in (NEVER, 5):
@@ -202,7 +207,7 @@ def test_an_alarm_only_advances_the_turn_and_only_on_the_leader():
 
 
 @cases(("own", "other"), [(False, False), (True, False), (False, True)])
-def test_a_seal_says_if_any_member_has_seen_another_order(own, other):
+def test_seal_is_marked_unordered_if_any_member_saw_a_different_result_order(own, other):
     a = Replica("revoke t").given({"verifier.is_unordered": own}).hear(is_unordered=other)
     assert a.lead() == "seal:2" and a.proposed.is_unordered == (own or other)
 
@@ -229,25 +234,25 @@ def on_another_directory(id):
         (1, 3, on_another_directory("c"), ""),
     ],
 )
-def test_a_release_needs_the_word_of_every_directory_after_the_revocation(shown, revoked, facts, done):
+def test_reserved_entries_are_released_only_if_every_member_reports_after_the_revocation(shown, revoked, facts, done):
     a = Replica("grant* | t revoke").given(facts).hear("b", revoked=3, shown=[0] * 4)
     assert a.hear("c", revoked=revoked, shown=[shown] * 4 if shown else []).lead() == done
 
 
 @cases(("own", "other", "done"), [(0, False, "block"), (1, False, "waive"), (0, True, "waive")])
-def test_any_member_may_accept_changed_outcomes_after_four_timeouts_without_help(own, other, done):
+def test_accept_changed_outcomes_on_any_member_waives_seals_after_four_election_timeouts(own, other, done):
     a = Replica("grant* | t revoke", accept_changed_outcomes=own)
     assert [a.at(ms).hear(accepts=other).lead() for ms in (0, 1_999, 2_000)] == ["", "", done]
 
 
-def test_nothing_is_waived_while_a_copy_is_under_way_or_a_member_can_go_on():
+def test_no_seal_is_waived_during_a_state_copy_or_while_another_member_can_lead():
     a = Replica("revoke t", accept_changed_outcomes=1).differ().given({"installer.is_idle": False})
     assert a.lead() == a.at(9_000).lead() == ""
     a = Replica("grant* | t revoke", accept_changed_outcomes=1)
     assert not a.lead() and a.at(9_000).hear("b", **EDITED).lead() == "to b"
 
 
-def test_a_sole_member_waives_at_once():
+def test_sole_member_with_accept_changed_outcomes_waives_immediately():
     a = Replica("revoke t", members="a", accept_changed_outcomes=1).differ()
     assert a.lead() == "waive" and not a.stop.called
 

@@ -1,4 +1,7 @@
-"""What committed seals say, and the sums of outcomes that they are compared with."""
+"""Tests for `Seals`, which reads committed SEAL entries, and `Trail`, the checksums that they are compared with.
+
+`support.lone_replica.Replica` explains the log notation, such as "grant t | seal:2".
+"""
 
 from array import array
 from zlib import crc32
@@ -17,7 +20,7 @@ def summed(*checksums, seed=0):
     return crc32(array("I", checksums), seed)
 
 
-def test_malformed_seals_and_seals_of_the_future_are_ignored(core):
+def test_malformed_seals_and_seals_of_later_indexes_are_ignored(core):
     log = Replica("| grant seal:2 seal:2").log
     for payload in (b"", b"\6" + Seal(Act.SEAL, OWN).encode()[1:]):
         log.append(1, SEAL, payload)
@@ -43,12 +46,12 @@ def test_an_older_snapshot_revives_neither_a_grant_nor_a_waived_seal():
     assert [seal.sums.index for seal in a.seals.pending] == [a.seals.sealed] == [5]
 
 
-def test_a_seal_that_does_not_advance_is_passed_over():
+def test_seal_that_does_not_advance_the_sealed_index_is_ignored():
     a = Replica("grant t t").write("seal:3").write("seal:3* seal:2*", (1, 1)).apply()
     assert (a.trail.verified, a.seals.sealed, a.verifier.needed_code) == (3, 3, None)
 
 
-def test_a_snapshot_may_know_of_seals_that_the_log_lacks():
+def test_grants_recorded_in_a_snapshot_count_even_if_the_log_lacks_them():
     a = Replica("grant | t").write("grant", commits=False)
     a.agreement.loaded(1, Replica("grant | t grant grant*").verifier.plain())
     assert a.seals.newest_grant() == (OTHER, 4, NEVER) and a.trail.proof == 2
@@ -56,7 +59,7 @@ def test_a_snapshot_may_know_of_seals_that_the_log_lacks():
 
 
 @cases("jobs", [[(5, 4)], [(2, 2), (3, 2), (4, 4), (5, 4)], [(3, 2), (5, 4)]])
-def test_the_claim_ends_at_the_last_change_however_the_jobs_are_cut(core, jobs):
+def test_trail_claim_ends_at_the_last_state_change_for_any_split_into_jobs(core, jobs):
     trail = core.Trail(True)
     trail.begin(1)
     for last, changed in jobs:
@@ -66,7 +69,7 @@ def test_the_claim_ends_at_the_last_change_however_the_jobs_are_cut(core, jobs):
 
 
 @cases(("sealed", "seed"), [(7, 7), (-1, 0)])
-def test_sums_go_on_from_the_seal_and_earlier_digests_are_dropped(sealed, seed):
+def test_trail_checksums_continue_from_an_accepted_seal_and_drop_earlier_digests(sealed, seed):
     trail = Replica("grant | t t n").apply(digest=5).apply().apply().trail
     trail.accept(2, sealed, sealed)
     assert trail.sums_at(3) == (3, summed(3, seed=seed), summed(4, seed=seed), -1) and not trail.digests
@@ -75,13 +78,13 @@ def test_sums_go_on_from_the_seal_and_earlier_digests_are_dropped(sealed, seed):
 
 
 @cases(("on_disk", "results"), [(1, summed(2)), (2, -1)])
-def test_sums_are_unknown_for_what_was_on_disk_and_orders_for_a_stable_machine(on_disk, results):
+def test_checksums_are_unknown_for_entries_already_on_disk_and_for_stable_result_order(on_disk, results):
     a = Replica("grant t", FIXED, on_disk=on_disk)
     assert a.trail.sums_at(2) == (2, results, -1, -1) and not a.trail.plain()[6]
 
 
 @cases(("saved_by", "code", "orders"), [(OWN, OWN, [3]), (FIXED, OWN, [0]), (OWN, FIXED, [])])
-def test_a_snapshot_has_an_order_for_each_entry_unless_the_machine_is_stable(saved_by, code, orders):
+def test_trail_keeps_an_order_checksum_per_entry_unless_transitions_are_stable(saved_by, code, orders):
     trail = Replica(code=code).trail
     trail.load(2, Replica("grant t", saved_by).trail.plain())
     assert [*array("I", trail.plain()[6])] == orders

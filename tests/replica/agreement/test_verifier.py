@@ -1,4 +1,7 @@
-"""When a replica's state is proven, when it differs from a seal, and how far it may execute."""
+"""Tests for `Verifier`: when a state is proven, when it diverges from a seal, and how far a replica may execute.
+
+`support.lone_replica.Replica` explains the log notation, such as "grant t | seal:2".
+"""
 
 from array import array
 
@@ -22,13 +25,13 @@ def test_only_a_proven_state_has_a_checkpoint():
 
 
 @cases("differs", [False, True])
-def test_only_the_copy_that_heals_discards_the_recorded_outcomes(differs):
+def test_loading_a_snapshot_discards_recorded_outcomes_only_on_a_diverged_replica(differs):
     a = Replica("grant t")
     (a.differ() if differs else a).verifier.load(2, None)
     assert a.replay.forget_outcomes.called == differs
 
 
-def test_a_replica_that_goes_back_before_its_checkpoint_keeps_nothing_of_it():
+def test_loading_an_earlier_state_discards_the_checkpoints_verification_data():
     a = Replica("|", stored="n grant t seal:3 t")
     a.raft.commit = 5
     a.agreement.loaded(3, Replica("n grant t", code=OTHER).verifier.plain())
@@ -39,7 +42,7 @@ def test_a_replica_that_goes_back_before_its_checkpoint_keeps_nothing_of_it():
 
 
 @cases(("on_disk", "unknown"), [(2, 0), (3, 3)])
-def test_a_disk_ahead_of_the_snapshot_has_unknown_outcomes_but_does_not_differ(on_disk, unknown):
+def test_on_disk_state_ahead_of_the_snapshot_has_unknown_outcomes_but_is_not_diverged(on_disk, unknown):
     a = Replica("|", on_disk=on_disk)
     a.verifier.load(2, Replica("grant t").verifier.plain())
     assert a.trail.unknown == unknown and a.verifier.needed_code is None
@@ -51,18 +54,18 @@ def test_a_state_is_proven_up_to_its_first_entry_without_grant_or_seal(log, prov
 
 
 @cases(("log", "proven"), [("revoke n t seal:3 grant t", 3), ("grant t revoke t", 3), ("grant t", 1)])
-def test_a_difference_disproves_what_only_a_grant_covered(log, proven):
+def test_divergence_unproves_the_entries_that_only_a_grant_covered(log, proven):
     assert Replica(log).differ().verifier.proven() == proven
 
 
 @cases(("log", "recorded", "is_own"), [("grant t t", 2, True), ("grant t t", 3, False), ("revoke t t", 2, False)])
-def test_a_member_has_shown_its_record_or_a_later_proven_state(log, recorded, is_own):
+def test_shown_returns_the_recorded_checksums_or_those_of_a_later_proven_state(log, recorded, is_own):
     a = Replica(log)
     a.replay.record.append(1, recorded, 0, array("I"), CLAIM.pack(recorded, 7, 7, 7, 0))
     assert a.verifier.shown() == (a.trail.sums_at(3) if is_own else (recorded, 7, 7, 7))
 
 
-def test_a_state_behind_the_log_reads_no_seals_and_one_ahead_goes_on_from_its_end():
+def test_seal_scan_pauses_behind_a_compacted_log_and_resumes_from_a_loaded_snapshot():
     a = Replica().write("t revoke n t")
     a.log.compact(3)
     assert a.lead() == "" and (a.seals.scanned, a.verifier.next_change()) == (1, 5)
@@ -84,13 +87,13 @@ def test_a_state_behind_the_log_reads_no_seals_and_one_ahead_goes_on_from_its_en
         ("grant | waive", {}, [Status.UNSEALED, Status.WAITING]),
     ],
 )
-def test_the_status_says_what_the_state_waits_for(log, facts, statuses):
+def test_replica_status_shows_whether_the_state_is_waiting_unsealed_or_verifying(log, facts, statuses):
     (a := Replica(log).given(facts)).verifier.update()
     assert [*a.replica_status.statuses] == [*statuses, Status.SERVING]
 
 
 @cases(("log", "act", "is_touched"), [("grant", "t", False), ("grant", "revoke", True), ("revoke", "grant", True)])
-def test_only_an_unbroken_grant_keeps_the_fast_path(log, act, is_touched):
+def test_verifier_update_wakes_the_replica_unless_the_grant_is_unchanged(log, act, is_touched):
     (a := Replica(log).write(act).given({"context.touch": None})).verifier.update()
     assert a.context.touch.called == is_touched
 
@@ -100,12 +103,12 @@ def test_the_state_before_the_first_seal_is_saved_for_other_code(options, is_sav
     assert Replica("t grant", **options).compaction.pin.called == is_saved
 
 
-def test_a_replica_that_was_outvoted_heals_once_seals_begin():
+def test_outvoted_replica_counts_as_diverged_once_seals_begin():
     a = Replica("t | grant").given({Status.OUTVOTED: True})
     assert a.apply().verifier.needed_code == OWN and not a.verifier.is_proven
 
 
-def test_a_waiver_takes_effect_once_and_not_on_a_state_that_is_sealed_beyond_it():
+def test_waiver_is_not_applied_again_to_a_state_that_is_sealed_beyond_it():
     a = Replica("grant t waive seal:3")
     a.agreement.loaded(4, a.verifier.plain())
     a.replay.forget_outcomes.assert_called_once_with(3)
@@ -133,7 +136,9 @@ TRACKS = {"applier.abilities.tracks": True}
         ("seal:2", RESULT, {}, {"seals.waived": 2}, True),
     ],
 )
-def test_which_differences_from_a_seal_count(seal, sums, options, facts, differs):
+def test_seal_mismatch_counts_as_divergence_depending_on_code_settings_and_checksum_kind(
+    seal, sums, options, facts, differs
+):
     a = Replica("grant t", **options).given(facts).write(seal, sums).apply()
     assert bool(a.verifier.needed_code) == differs
 
@@ -150,13 +155,17 @@ def test_which_differences_from_a_seal_count(seal, sums, options, facts, differs
         ("grant", (-1, 5), "seal:2*", DIGEST, 0, False),
     ],
 )
-def test_an_unproven_state_that_has_passed_other_codes_digest_is_replaced(first, digests, seal, sums, on_disk, differs):
+def test_unproven_state_that_ran_past_the_sealed_digest_of_other_code_is_diverged(
+    first, digests, seal, sums, on_disk, differs
+):
     a = Replica(f"{first} | t t", on_disk=on_disk).apply(digests[0]).apply(digests[1])
     assert bool(a.write(seal, sums).apply().verifier.needed_code) == differs
 
 
 @cases(("sums", "is_unordered", "warnings"), [((), False, 0), (ORDER, True, 0), ((0, 0, -1), False, 1)])
-def test_equal_code_notes_another_order_or_warns_once_of_other_results(caplog, sums, is_unordered, warnings):
+def test_identical_code_tolerates_another_result_order_and_warns_once_of_other_results(
+    caplog, sums, is_unordered, warnings
+):
     a = Replica("grant t t").write("seal:2 seal:3", sums).apply()
     assert (a.verifier.is_unordered, len(caplog.records), len(a.agreement.notes())) == (is_unordered, *[warnings] * 2)
 
@@ -165,7 +174,7 @@ def test_equal_code_notes_another_order_or_warns_once_of_other_results(caplog, s
     ("seal", "entry", "named"),
     [("seal:3", 0, "an entry from 2 to 3"), ("seal:3*", 2, "entry 2"), ("seal:3*", 3, "entry 3")],
 )
-def test_a_difference_names_its_entry_and_discredits_only_equal_code(seal, entry, named):
+def test_divergence_names_its_entry_and_blames_nondeterminism_only_for_identical_code(seal, entry, named):
     a = Replica("grant t t", strict_outcomes=1).given({"replay.first_difference": entry})
     own, is_equal = a.write(seal, (1, -1, -1)).apply().divergences.own, "*" not in seal
     assert own.cause.startswith(named) and own.expected == b"\1" + bytes(11)
@@ -174,12 +183,12 @@ def test_a_difference_names_its_entry_and_discredits_only_equal_code(seal, entry
 
 
 @cases(("on_disk", "index"), [(1, 2), (5, 5)])
-def test_the_verdict_on_a_disk_covers_all_that_it_holds(on_disk, index):
+def test_recorded_divergence_covers_all_entries_of_an_on_disk_state(on_disk, index):
     assert Replica("grant t", on_disk=on_disk).differ().replay.record.diverged == index
 
 
 @cases(("is_edit", "logged"), [(True, [("WARNING", "runs other code")]), (False, [("ERROR", "has diverged")] * 2)])
-def test_an_edit_is_logged_once_and_a_fault_each_time(caplog, is_edit, logged):
+def test_divergence_is_logged_once_for_a_code_change_but_every_time_for_a_fault(caplog, is_edit, logged):
     divergences = Replica().divergences
     for _ in range(2):
         divergences.add(Divergence("b", 1, b"", b"", "why", is_edit))
@@ -219,7 +228,7 @@ def test_an_edit_is_logged_once_and_a_fault_each_time(caplog, is_edit, logged):
         ("grant* | t t revoke", EXECUTES | {"applier.on_disk": 2}, 2),
     ],
 )
-def test_how_far_a_replica_may_execute(log, facts, limit):
+def test_execution_limit_follows_the_grants_seals_and_replica_role(log, facts, limit):
     (a := Replica(log).given(facts)).verifier.update()
     assert a.trail.limit == limit
 
@@ -235,7 +244,7 @@ def test_how_far_a_replica_may_execute(log, facts, limit):
         ("revoke t seal:2 t | revoke*", False),
     ],
 )
-def test_what_this_code_has_sealed_is_saved_before_other_code_goes_on(log, is_kept):
+def test_state_sealed_by_this_code_is_saved_before_executing_entries_of_other_code(log, is_kept):
     assert Replica(log).compaction.keep.called == is_kept
 
 
@@ -245,7 +254,7 @@ def test_a_state_that_came_from_a_snapshot_is_not_saved_again():
     assert a.trail.verified == 2 and not a.compaction.keep.called
 
 
-def test_a_revocation_in_the_log_at_the_start_holds_until_it_is_overwritten():
+def test_uncommitted_revocation_found_at_startup_suspends_the_grant_until_truncated():
     a = Replica("|", stored="revoke grant seal:1 revoke").given({"raft.commit": 2}).apply()
     assert not a.verifier.has_grant()
     a.log.truncate(4)

@@ -1,4 +1,4 @@
-"""How long a turn applies entries and answers reads, and which time counts as that of a state machine's call."""
+"""Tests for a loop iteration's time budget, and for which time `Pace` charges to a state machine call."""
 
 import gc
 import sys
@@ -44,7 +44,7 @@ OTHER_TIME = ["collect", "sync", "lock", "run queue"]
 
 
 @pytest.mark.parametrize("other", OTHER_TIME)
-def test_a_fast_call_is_not_blamed_for_other_time(core, other):
+def test_fast_call_is_not_blamed_for_gc_disk_sync_gil_or_scheduler_time(core, other):
     thread = Thread(core)
     for _ in range(20):
         assert thread.job({"compute": 4}, {"compute": 3, other: 56, "sleep": 0}) is None
@@ -52,19 +52,19 @@ def test_a_fast_call_is_not_blamed_for_other_time(core, other):
 
 @pytest.mark.parametrize("other", OTHER_TIME)
 @pytest.mark.parametrize("how", ["compute", "sleep"])
-def test_a_slow_call_is_reported_beside_other_time(core, how, other):
+def test_slow_call_is_reported_even_alongside_gc_disk_sync_gil_or_scheduler_time(core, how, other):
     warning = Thread(core).job({how: 70, other: 10})
     assert warning in ("a state machine call took 70 ms", "a state machine call took 60 ms")  # A lower bound.
 
 
 @pytest.mark.parametrize("how", ["compute", "sleep"])
-def test_many_fast_calls_are_not_one_slow_call(core, how):
+def test_many_fast_calls_are_not_reported_as_a_slow_call(core, how):
     thread = Thread(core)
     for _ in range(20):
         assert thread.job(*[{how: 2}] * 30) is None
 
 
-def test_a_full_garbage_collection_is_overhead_and_needs_no_callback(monkeypatch):
+def test_full_garbage_collection_counts_as_overhead_without_a_gc_callback(monkeypatch):
     counted = SimpleNamespace(cpu_ms=0, collections=0)
     clocks = SimpleNamespace(monotonic=lambda: 0, thread_time_ns=lambda: counted.cpu_ms * 10**6, process_time_ns=int)
     clocks.monotonic_ns = int  # macOS reads it in place of the thread's waits.
@@ -84,7 +84,7 @@ def test_a_full_garbage_collection_is_overhead_and_needs_no_callback(monkeypatch
     [(12, 56, 0, 56), (1, 200, 0, 5), (12, 0, 0, 0), (1, 0, 56, 56)],
     ids=["the lock", "a sleep beside a busy thread", "short sleeps", "no processor"],
 )
-def test_waits_for_the_lock_and_a_processor_are_told_from_sleeps(monkeypatch, waits, others_ms, queue_ms, held_up_ms):
+def test_thread_counters_distinguish_gil_and_cpu_waits_from_sleeps(monkeypatch, waits, others_ms, queue_ms, held_up_ms):
     counted = SimpleNamespace(waits=0, others_ms=0, queue_ms=0)
     clocks = SimpleNamespace(
         monotonic=lambda: 0, thread_time_ns=lambda: 0, process_time_ns=lambda: counted.others_ms * 10**6
@@ -118,7 +118,7 @@ def test_one_slow_call_among_many_fast_ones_is_reported(core):
     assert measured.describe() == "64 state machine calls took 60 ms together"
 
 
-def test_a_turn_applies_entries_for_5_ms(core):
+def test_loop_iteration_applies_entries_for_about_5_ms(core):
     world = World(core)
     leader = world.elect()
     machine = world.machines[leader]
@@ -134,7 +134,7 @@ def test_a_turn_applies_entries_for_5_ms(core):
 
 
 @pytest.mark.slow_cases
-def test_a_large_budget_makes_long_runs_that_are_not_slow(core):
+def test_large_apply_budget_allows_long_runs_without_a_slow_machine_warning(core):
     world = World(core, settings=Settings(apply_budget_us=200 * MS, election_timeout_ms=5_000))
     leader = world.elect()
     machine = world.machines[leader]
@@ -153,7 +153,7 @@ def test_a_large_budget_makes_long_runs_that_are_not_slow(core):
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("budget_ms", [None, 5, 20])
-def test_a_turn_answers_reads_for_1_ms_or_for_the_budget_that_the_user_has_set(core, budget_ms):
+def test_loop_iteration_answers_reads_for_1_ms_or_the_configured_apply_budget(core, budget_ms):
     environ = {"RAFTPLUG_APPLY_BUDGET_US": f"{budget_ms}ms"} if budget_ms else {}
     world = World(core, settings=Settings.load(environ=environ))
     leader = world.elect()

@@ -1,4 +1,4 @@
-"""`due` may return any real number: a deadline is rounded up to a whole microsecond."""
+"""Tests for a state machine's `due` method, which may return any real number.  It is rounded up to a microsecond."""
 
 import math
 from decimal import Decimal
@@ -56,7 +56,7 @@ def test_a_deadline_beyond_64_bits_stops_no_replica(core, due, expires):
 
 
 @pytest.mark.parametrize("due", [math.nan, Decimal("NaN"), True, "5", 1j])
-def test_a_deadline_that_is_no_real_number_stops_the_replica(core, due):
+def test_deadline_that_is_not_a_real_number_stops_the_replica(core, due):
     world = World(core, machine=expiring_as(lambda _: due))
     world.propose(world.elect(), 1)
     with pytest.raises(MachineFailed, match="it must return microseconds or None"):

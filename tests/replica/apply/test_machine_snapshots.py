@@ -1,4 +1,4 @@
-"""A streamed snapshot that cannot be read to its end is never taken for loaded."""
+"""Tests that `MachineSnapshots.restore` fails if a streamed snapshot cannot be read to its end."""
 
 from contextlib import suppress
 
@@ -56,7 +56,7 @@ def restore(machine, last_piece):
 
 
 @pytest.mark.parametrize("kind", [Streaming, Swallowing, Translating])
-def test_damage_is_reported_whatever_the_machine_does_with_the_error(kind):
+def test_corrupt_piece_raises_even_if_load_snapshot_swallows_or_wraps_the_error(kind):
     error = Corrupt("a wrong checksum")
     with pytest.raises(Corrupt) as raised:
         restore(kind(), error)
@@ -64,12 +64,12 @@ def test_damage_is_reported_whatever_the_machine_does_with_the_error(kind):
 
 
 @pytest.mark.parametrize("kind", [Streaming, Swallowing])
-def test_any_other_error_in_reading_stops_the_replica(kind):
+def test_other_error_while_reading_a_snapshot_piece_raises_machine_failed(kind):
     with pytest.raises(MachineFailed, match="MemoryError"):
         restore(kind(), MemoryError())
 
 
-def test_a_whole_snapshot_is_loaded():
+def test_intact_streamed_snapshot_is_loaded_completely():
     machine = Swallowing()
     restore(machine, b"last")
     assert machine.state == b"first last"

@@ -1,4 +1,4 @@
-"""Where a real node applies its state machine: a busy process makes none slow, and one that is slow comes back."""
+"""Tests for whether a real node runs its state machine in the event loop or in a dedicated thread."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ class Counter(raftplug.StateMachine):
 
 @contextmanager
 def busy_host() -> Iterator[None]:
-    """More processes than there are processors compute, and threads of this one, too."""
+    """Keep the CPUs busy with more processes than there are cores, and with two threads of this process."""
     stopping = threading.Event()
 
     def compute() -> None:
@@ -76,7 +76,7 @@ def node(valkey_server: EmbeddedServer, tmp_path: Path) -> Iterator[raftplug.Nod
 
 
 @pytest.mark.slow
-def test_a_busy_host_and_a_busy_process_make_no_machine_slow(node: raftplug.Node) -> None:
+def test_fast_machine_is_not_judged_slow_on_a_busy_host(node: raftplug.Node) -> None:
     slow = node.subscribe("slow_apply")
     with busy_host():
         until = time.monotonic() + 8
@@ -88,7 +88,7 @@ def test_a_busy_host_and_a_busy_process_make_no_machine_slow(node: raftplug.Node
 
 @pytest.mark.slow
 @pytest.mark.parametrize("how", ["compute", "wait"])
-def test_a_machine_that_computes_or_waits_gets_a_thread_and_comes_back_when_it_is_fast(
+def test_slow_machine_moves_to_a_thread_and_returns_to_the_loop_when_fast_again(
     node: raftplug.Node, how: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sys.modules[core.Pace.__module__], "BACK_US", 1_000_000)
@@ -102,7 +102,7 @@ def test_a_machine_that_computes_or_waits_gets_a_thread_and_comes_back_when_it_i
     assert named == ["raftplug-apply-n1-default"], "one thread, however often"
 
 
-def test_what_a_thread_computes_and_how_often_it_waits_is_told_apart() -> None:
+def test_used_by_thread_reports_cpu_time_and_wait_count_separately() -> None:
     used = pace.used_by_thread(lambda: 7)
     cpu, waits, held_up_us, _ = used(True)
     assert held_up_us >= 7
@@ -117,7 +117,7 @@ def test_what_a_thread_computes_and_how_often_it_waits_is_told_apart() -> None:
 
 
 @pytest.mark.parametrize(("waits", "slack_us"), [(0, 30_000), (1, 0)])
-def test_time_without_a_processor_lengthens_the_next_jobs_for_a_while(core: Any, waits: int, slack_us: int) -> None:
+def test_time_without_a_cpu_temporarily_extends_the_budget_of_later_jobs(core: Any, waits: int, slack_us: int) -> None:
     now, used = [1], [0, 0, 0, 0]
     measured = core.Pace(lambda: now[0], 50_000, lambda _: tuple(used))
     measured.begin()

@@ -1,4 +1,4 @@
-"""A restart repeats the recorded outcomes, and shows no older state than before."""
+"""Tests for log replay: a restarted replica must reproduce its recorded outcomes, and never expose an older state."""
 
 from __future__ import annotations
 
@@ -77,7 +77,9 @@ def file_of(world: World, id: str) -> OutcomeFile:
 @pytest.mark.parametrize("edited", [Stricter, StricterBatches])
 @pytest.mark.parametrize("id", IDS)
 @pytest.mark.usefixtures("protocol_2")
-def test_a_replay_that_differs_stops_before_it_is_served_or_saved(core: Any, id: str, edited: Any) -> None:
+def test_replay_with_different_outcomes_stops_the_replica_before_any_read_or_snapshot(
+    core: Any, id: str, edited: Any
+) -> None:
     world = added(core, 1, 500, 2)
     index = world.driver(id).applied - 1
     world.machine, world.settings = edited, Settings(snapshot_entries=1)
@@ -111,7 +113,7 @@ def test_a_replay_that_differs_from_a_seal_is_neither_served_nor_saved(core: Any
 @pytest.mark.slow_cases
 @pytest.mark.usefixtures("has_seals")
 def test_no_snapshot_is_made_before_the_replay_is_verified(core: Any) -> None:
-    """An entry that returns the same may have changed the state, as a later one shows."""
+    """An entry with an unchanged result may still have changed the state, which only a later entry reveals."""
     world = added(core, *[1] * 20)
     alone(world, "n1", settings=Settings(snapshot_entries=1, max_append_bytes=1))
     last = world.driver("n1").replay.until
@@ -120,7 +122,7 @@ def test_no_snapshot_is_made_before_the_replay_is_verified(core: Any) -> None:
 
 
 @pytest.mark.usefixtures("protocol_2")
-def test_a_difference_is_accepted_once_and_for_all(core: Any) -> None:
+def test_accept_changed_outcomes_is_needed_for_only_one_restart(core: Any) -> None:
     world = added(core, 1, 500, 2)
     world.machine = Stricter
     for settings in (Settings(accept_changed_outcomes=1), Settings()):
@@ -130,7 +132,7 @@ def test_a_difference_is_accepted_once_and_for_all(core: Any) -> None:
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("has_seals")
-def test_orders_and_texts_of_errors_may_differ_in_a_replay(core: Any) -> None:
+def test_replay_tolerates_different_result_order_and_error_messages(core: Any) -> None:
     chance = random.Random(1)
 
     class Unordered(Counter):
@@ -165,18 +167,18 @@ def test_edited_code_starts_from_the_snapshot_of_a_clean_stop(core: Any) -> None
 
 
 @pytest.mark.slow
-def test_a_stop_gives_up_a_snapshot_that_the_disk_does_not_take(core: Any) -> None:
+def test_shutdown_gives_up_on_its_snapshot_if_the_disk_hangs(core: Any) -> None:
     world = added(core, 1)
     world.stuck["n1"] = []
     began = world.now
     assert list(stop_cleanly(world, "n1").unsaved) == ["counters"]
-    assert world.now - began <= 15_001_000  # The leader's disk also holds up the end of the grant, for five seconds.
+    assert world.now - began <= 15_001_000  # The leader's hung disk also delays the revocation, by five seconds.
 
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("machine", [Counter, WithoutSnapshots])
 @pytest.mark.usefixtures("has_seals")
-def test_a_lone_survivor_serves_what_it_has_served(core: Any, machine: Any) -> None:
+def test_node_restarted_alone_serves_its_last_committed_state_to_stale_reads(core: Any, machine: Any) -> None:
     world = added(core, 1, 2, 3, machine=machine)
     leader = world.elect()
     world.cut.add(leader)
@@ -189,7 +191,7 @@ def test_a_lone_survivor_serves_what_it_has_served(core: Any, machine: Any) -> N
 
 @pytest.mark.slow_cases
 @pytest.mark.usefixtures("has_seals")
-def test_a_machine_on_disk_does_not_go_back(core: Any) -> None:
+def test_on_disk_machine_restarted_alone_does_not_serve_an_older_state(core: Any) -> None:
     class Forgetful(Counter):
         """It has not written anything yet."""
 
@@ -206,7 +208,7 @@ def test_a_machine_on_disk_does_not_go_back(core: Any) -> None:
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("seed", range(6))
-def test_a_record_that_may_be_behind_makes_stale_reads_wait_for_a_leader(core: Any, seed: int) -> None:
+def test_outcome_record_truncated_by_a_power_loss_makes_stale_reads_need_a_leader(core: Any, seed: int) -> None:
     world, chance = added(core, 1), random.Random(seed)
     file = file_of(world, "n1")
     early = len(file.data)
@@ -223,8 +225,8 @@ def test_a_record_that_may_be_behind_makes_stale_reads_wait_for_a_leader(core: A
 
 
 @pytest.mark.slow
-def test_a_record_is_incomplete_after_a_process_that_did_not_write_it(core: Any) -> None:
-    """As after a start of an earlier release."""
+def test_outcome_record_that_missed_a_process_run_makes_stale_reads_need_a_leader(core: Any) -> None:
+    """This happens after running an earlier release, which does not write the record."""
     world = added(core, 1)
     world.nodes.pop("n1").close()
     closed = file_of(world, "n1").read()
@@ -238,7 +240,7 @@ def test_a_record_is_incomplete_after_a_process_that_did_not_write_it(core: Any)
 
 
 @pytest.mark.slow_cases
-def test_the_record_of_another_log_is_dropped(core: Any) -> None:
+def test_outcome_record_from_another_log_is_discarded(core: Any) -> None:
     world, other = added(core, 1, 2), added(core, 7, 8)
     file_of(world, "n1").replace(file_of(other, "n1").read(), True)
     world.restart("n1")
@@ -332,7 +334,7 @@ class Quiet:
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("edit", [{"factor": 2}, {"on_tick": 2}])
 @pytest.mark.usefixtures("protocol_2")
-def test_the_effects_of_a_tracked_machine_are_part_of_the_outcome(core: Any, edit: dict[str, int]) -> None:
+def test_replay_stops_if_a_tracked_machines_state_changes_differ(core: Any, edit: dict[str, int]) -> None:
     world = added(core, 5, machine=Quiet)
     world.machine = lambda: Quiet(**edit)
     alone(world, "n1")
@@ -342,7 +344,9 @@ def test_the_effects_of_a_tracked_machine_are_part_of_the_outcome(core: Any, edi
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("edit", [{"factor": 2}, {"on_tick": 2}])
-def test_the_effects_of_a_tracked_machine_are_sealed(core: Any, edit: dict[str, int]) -> None:
+def test_replica_diverges_if_a_tracked_machines_state_changes_differ_from_the_seal(
+    core: Any, edit: dict[str, int]
+) -> None:
     world = added(core, 5, machine=Quiet)
     world.machine = lambda: Quiet(**edit)
     alone(world, "n1")
@@ -359,7 +363,7 @@ def test_the_first_snapshot_of_a_tracked_machine_pins_its_initial_state(core: An
 
 
 @pytest.mark.slow_cases
-def test_tracked_machines_are_compared_after_each_election_or_by_each_change(core: Any, has_seals: bool) -> None:
+def test_divergence_of_a_tracked_machine_is_detected_at_the_next_write_or_election(core: Any, has_seals: bool) -> None:
     world = added(core, 5, machine=Quiet)
     leader = world.elect()
     wrong, successor = (id for id in IDS if id != leader)

@@ -1,4 +1,4 @@
-"""A new leader logs its shape once, however long its state machine takes to reach the first seal."""
+"""Tests that a new leader logs its schema once, however long its state machine takes to reach the first seal."""
 
 import pytest
 
@@ -14,7 +14,7 @@ class Account(raftplug.Replicated):
 
 
 @pytest.mark.slow_cases
-def test_a_slow_machine_causes_no_flood_of_ticks(core, tmp_path):
+def test_new_leader_does_not_log_its_schema_repeatedly_while_its_machine_is_slow(core, tmp_path):
     def machine():
         (directory := tmp_path / str(len(list(tmp_path.iterdir())))).mkdir()
         return raftplug.keyed(Account)(directory, {})

@@ -1,4 +1,4 @@
-"""Logged time survives restarts and changes of the leader after a long quiet time."""
+"""Tests that logged time survives restarts and leader changes after a long idle period."""
 
 import pytest
 
@@ -47,7 +47,7 @@ def lose_power(cluster):
 
 
 def lost_by(event, *, has_timer, is_alone=False):
-    """Return the seconds of a quiet time that logged time lacks after the event."""
+    """Return how many seconds of an idle period are missing from the logged time after the event."""
     with VirtualCluster(Trial) as cluster:
         trial = raftplug.proxy(Trial, cluster.client)
         trial.time()
@@ -77,11 +77,11 @@ EVENTS = {
 @pytest.mark.parametrize("has_timer", [True, False])
 @pytest.mark.parametrize("event", EVENTS)
 @pytest.mark.slow
-def test_only_the_time_without_a_leader_is_lost(event, has_timer):
+def test_logged_time_loses_only_the_leaderless_period_after_an_idle_spell(event, has_timer):
     assert 0 <= lost_by(EVENTS[event], has_timer=has_timer) < 15
 
 
-def test_a_transfer_loses_no_more_time_than_it_takes():
+def test_leadership_transfers_neither_lose_nor_invent_logged_time():
     with VirtualCluster(Trial) as cluster:
         trial = raftplug.proxy(Trial, cluster.client)
         trial.time()
@@ -104,7 +104,7 @@ def test_a_crash_of_all_nodes_delays_a_timer_by_the_outage_and_minutes():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("has_timer", [True, False])
-def test_an_idle_group_logs_only_for_a_timer_and_rarely(has_timer):
+def test_idle_group_logs_ticks_rarely_and_only_if_it_has_a_timer(has_timer):
     with VirtualCluster(Trial) as cluster:
         trial = raftplug.proxy(Trial, cluster.client)
         trial.time()
@@ -117,7 +117,7 @@ def test_an_idle_group_logs_only_for_a_timer_and_rarely(has_timer):
         assert node.status()["metrics"]["ticks"] - before in ((3, 4) if has_timer else (0,))
 
 
-def test_the_successor_of_a_crashed_leader_logs_the_time_of_their_rest():
+def test_successor_of_a_crashed_leader_logs_the_time_that_the_group_was_idle():
     with VirtualCluster(Trial) as cluster:
         trial = raftplug.proxy(Trial, cluster.client)
         trial.time()

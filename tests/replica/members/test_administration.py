@@ -1,4 +1,4 @@
-"""The requests of administration keep the form that earlier releases send and read."""
+"""Tests that administration requests keep the wire format that earlier releases send and read."""
 
 import pytest
 
@@ -22,10 +22,10 @@ FORMS = [
 
 
 @pytest.mark.parametrize(("verb", "arguments", "typed"), FORMS)
-def test_a_request_has_its_form(verb, arguments, typed):
+def test_admin_request_encodes_to_and_decodes_from_its_released_wire_format(verb, arguments, typed):
     assert requests.encode(typed, 7) == (verb, arguments, 7)
     assert repr(requests.decode(verb, arguments)) == repr(typed)
 
 
-def test_a_leader_that_answers_with_its_members_has_no_list_of_groups():
+def test_groups_in_returns_none_for_a_reply_that_lists_members():
     assert requests.groups_in([["a"], [], [], [], [], 3]) is None

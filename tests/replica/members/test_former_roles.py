@@ -1,4 +1,4 @@
-"""The role that an id had with an earlier data directory does not bind a later one."""
+"""Tests that a node id can rejoin with a new data directory in a different role (witness or full voter)."""
 
 import shutil
 
@@ -18,12 +18,14 @@ BY_HAND = {"bootstrap": False, "auto_join": False, "join": True}
 )
 @pytest.mark.parametrize("start", [BY_HAND, {}], ids=["join", "auto_join"])
 @pytest.mark.parametrize("roles", [("witness", "add"), ("add", "witness")], ids="-".join)
-def test_an_id_returns_in_the_other_role(tmp_path, roles, start, settings):
+def test_removed_node_id_can_rejoin_as_a_witness_after_being_a_full_voter_and_vice_versa(
+    tmp_path, roles, start, settings
+):
     with Deployment(tmp_path, peers=("n1", "n2"), settings=Settings(**settings)) as cluster:
         client = cluster.start("n1", "n2").client()
         for role in roles:
             client.change_members(role, "n3")
-            count = 22 if role == roles[0] else 1  # The snapshot stays one of the first role.
+            count = 22 if role == roles[0] else 1  # The latest snapshot stays from the first role.
             client.propose_many(["x" * 200] * count)  # These follow a configuration that names no directory of n3.
             for _ in range(2):
                 cluster.restart("n3", **start)

@@ -1,4 +1,4 @@
-"""A change of the members that would leave no working quorum is refused."""
+"""Tests that a membership change is refused if it would leave no working quorum.  In `three`, n1 is the leader."""
 
 import pytest
 
@@ -18,7 +18,7 @@ def three(tmp_path):
 @pytest.mark.parametrize("action", ["remove", "demote"])
 @pytest.mark.parametrize("id", ["n1", "n2"])
 @pytest.mark.parametrize("dead_for", [0, 10])
-def test_a_live_voter_stays_while_another_is_dead(three, action, id, dead_for):
+def test_removing_or_demoting_a_live_voter_is_refused_while_another_is_dead(three, action, id, dead_for):
     three.sleep(0.05)
     three.kill("n3")
     three.sleep(dead_for)
@@ -44,20 +44,20 @@ def test_a_voter_that_waits_on_a_new_volume_counts_as_dead(three):
         three.client().change_members("remove", "n2", timeout=30)
 
 
-def test_a_new_leader_does_not_count_a_voter_that_it_has_not_heard(three):
+def test_new_leader_does_not_count_a_voter_as_live_before_hearing_from_it(three):
     three.kill("n3")
     three.client().transfer_leadership("n2")
     with pytest.raises(InvalidArgument, match="no working quorum"):
         three.client().change_members("remove", "n1")
 
 
-def test_a_quiesced_group_that_is_whole_takes_the_change(three):
+def test_healthy_quiesced_group_accepts_a_membership_change(three):
     three.sleep(5)
     assert three.client().change_members("remove", "n2")["voters"] == ["n1", "n3"]
 
 
 @pytest.mark.slow
-def test_force_makes_the_change(three):
+def test_force_removes_a_voter_even_if_no_working_quorum_remains(three):
     three.kill("n3")
     three.sleep(2)
     with pytest.raises(Unavailable):
@@ -67,7 +67,7 @@ def test_force_makes_the_change(three):
 
 
 @pytest.mark.slow
-def test_a_dry_run_gives_the_verdict_and_changes_nothing(three):
+def test_dry_run_reports_the_result_or_refusal_and_changes_nothing(three):
     change = three.client().change_members
     assert change("remove", "n2", dry_run=True)["voters"] == ["n1", "n3"]
     assert change("add", "n4", dry_run=True)["joining"] == ["n4"]
@@ -92,7 +92,7 @@ def test_adding_or_replacing_with_a_node_that_never_runs_keeps_the_quorum(three)
 
 
 @pytest.mark.slow
-def test_the_last_live_voter_that_may_lead_stays(three):
+def test_removing_the_last_live_voter_that_can_lead_is_refused(three):
     for id in ("w1", "w2"):
         three.start(id, bootstrap=False, auto_join=False, join=True)
         three.client().change_members("witness", id)

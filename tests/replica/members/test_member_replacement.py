@@ -1,4 +1,7 @@
-"""What a leader does about one request to change, join or replace a member, in each state of its rules."""
+"""Tests for how a leader's `Membership` handles one request to change, join or replace a member.
+
+To *renew* a member is to open its id to a new data directory.
+"""
 
 from types import SimpleNamespace
 
@@ -19,7 +22,7 @@ NEW = b"n" * 16
 
 
 class Leader:
-    """Stands for the rules and the node of `a`, which leads the voters a, b, c and the learner l, and hears them."""
+    """A fake Raft core and node for `a`, the leader of voters a, b, c and learner l.  All of them respond."""
 
     def __init__(self, core):
         self.core, self.id, self.term, self.now = core, "a", 1, 10 * TIMEOUT
@@ -64,7 +67,7 @@ class Leader:
         return self.ask("join", directory.hex(), source=id)[1][0]
 
     def renew(self, id, after=0, silent="c", **options):
-        """Ask for a renewal some time later, during which all members were heard but the silent ones."""
+        """Advance the time, during which all members but the `silent` ones respond, and then request a renewal."""
         self.now += after
         for peer in self.progress.keys() - set(silent):
             self.progress[peer].contact = self.now
@@ -87,14 +90,14 @@ def test_only_a_node_with_a_directory_id_can_join(leader, source, arguments):
         leader.ask("join", *arguments, source=source)
 
 
-def test_an_id_that_only_prints_like_a_member_cannot_join(leader):
+def test_string_id_that_looks_like_a_members_integer_id_cannot_join(leader):
     leader.configure(voters=["a", 1])
     with pytest.raises(InvalidArgument, match="as 1"):
         leader.join("1")
 
 
 @pytest.mark.parametrize("change", ["uncommitted", "joint"])
-def test_no_step_is_taken_while_the_members_change(leader, change):
+def test_join_and_renew_wait_while_a_membership_change_is_in_progress(leader, change):
     if change == "joint":
         leader.configure(outgoing=["a"])
     else:
@@ -104,7 +107,7 @@ def test_no_step_is_taken_while_the_members_change(leader, change):
 
 
 @pytest.mark.parametrize("id", ["c", "l"])
-def test_a_known_directory_is_replaced_only_after_three_silent_timeouts(leader, id):
+def test_join_replaces_a_members_directory_only_after_three_silent_election_timeouts(leader, id):
     for leader.alone, state in (
         (TIMEOUT - 1, JoinState.TAKEN),
         (TIMEOUT, JoinState.WAITING),
@@ -118,7 +121,7 @@ def test_a_known_directory_is_replaced_only_after_three_silent_timeouts(leader, 
 
 
 @pytest.mark.parametrize(("id", "alone"), [("l", 0), ("c", TIMEOUT)])
-def test_the_first_directory_of_a_learner_is_recorded_at_once_and_a_voters_after_a_timeout(leader, id, alone):
+def test_first_directory_is_recorded_immediately_for_a_learner_but_later_for_a_voter(leader, id, alone):
     leader.configure(directory_ids={})
     assert leader.join("c") == JoinState.TAKEN and not leader.begun
     leader.alone = alone
@@ -128,7 +131,7 @@ def test_the_first_directory_of_a_learner_is_recorded_at_once_and_a_voters_after
 
 
 @pytest.mark.parametrize(("silence", "is_removed"), [(TIMEOUT - 1, True), (TIMEOUT, False)])
-def test_a_member_is_removed_only_if_the_others_that_answer_are_a_quorum(leader, silence, is_removed):
+def test_join_removes_the_old_member_only_if_the_responsive_others_form_a_quorum(leader, silence, is_removed):
     leader.alone = 3 * TIMEOUT
     leader.progress["b"].contact -= silence
     assert leader.join("c") == JoinState.WAITING and bool(leader.begun) == is_removed
@@ -147,7 +150,7 @@ def test_a_node_with_the_recorded_directory_is_admitted(leader):
 
 
 @pytest.mark.parametrize(("ids", "text"), [([], "one member"), (["b", "c"], "one member"), (["d"], "not a member")])
-def test_one_member_is_renewed(leader, ids, text):
+def test_renew_requires_exactly_one_existing_member(leader, ids, text):
     with pytest.raises(InvalidArgument, match=text):
         leader.ask("renew", *ids)
 
@@ -162,7 +165,7 @@ def test_a_member_that_answers_after_the_request_is_not_renewed(leader):
 
 
 @pytest.mark.parametrize("silent", ["c", ""], ids=["silent", "another directory answers"])
-def test_a_member_is_removed_once_its_directory_was_silent_for_three_timeouts(leader, silent):
+def test_renew_removes_a_member_once_its_directory_is_silent_for_three_election_timeouts(leader, silent):
     if not silent:
         leader.heard["c"] = NEW
     for after in (0, TIMEOUT, TIMEOUT, TIMEOUT - 1):
@@ -172,14 +175,14 @@ def test_a_member_is_removed_once_its_directory_was_silent_for_three_timeouts(le
 
 
 @pytest.mark.parametrize(("terms", "pause"), [(1, 2 * TIMEOUT - 1), (0, 2 * TIMEOUT)])
-def test_the_silence_counts_anew_in_a_new_term_and_after_a_pause_of_the_requests(leader, terms, pause):
+def test_renew_restarts_its_silence_timer_in_a_new_term_or_after_a_gap_in_requests(leader, terms, pause):
     leader.renew("c")
     leader.renew("c", TIMEOUT + 1)
     leader.term += terms
     assert leader.renew("c", pause) == MOVED and not leader.begun
 
 
-def test_a_vacant_id_is_added_again_by_a_request_for_the_present_configuration(leader):
+def test_renew_adds_a_vacated_id_again_only_for_the_current_configuration_index(leader):
     leader.configure(departed={"d": b"learn", "e": b"removed"})
     assert leader.renew("d", index=INDEX - 1) == MOVED and not leader.begun
     assert leader.renew("d") == MOVED
@@ -194,7 +197,7 @@ def test_a_vacant_id_is_added_again_by_a_request_for_the_present_configuration(l
 @pytest.mark.parametrize(
     ("action", "id"), [("witness", "c"), ("learn", "l"), ("demote", "l"), ("promote", "b"), ("add", "b")]
 )
-def test_a_change_that_was_made_already_is_answered_at_once_whatever_its_index(leader, action, id):
+def test_change_that_is_already_in_effect_succeeds_immediately_even_with_a_stale_index(leader, action, id):
     leader.configure(witnesses=["c"])
     assert leader.ask(action, id, index=0) == (OK, [list("abc"), [], ["l"], [], ["c"], INDEX]) and not leader.begun
 
@@ -210,28 +213,28 @@ def test_a_change_for_an_earlier_configuration_is_refused(leader):
     assert leader.ask("remove", "c", index=INDEX - 1)[0] == MOVED and not leader.begun
 
 
-def test_only_present_and_former_members_are_known(leader):
+def test_known_request_accepts_only_current_and_former_members(leader):
     leader.configure(departed={"d": b"removed"})
     assert leader.ask("known", "l", "d")[0] == OK
     with pytest.raises(InvalidArgument, match="not a member"):
         leader.ask("known", "b", "e")
 
 
-def test_only_a_list_is_answered_during_a_joint_configuration(leader):
+def test_only_list_requests_are_answered_during_a_joint_configuration(leader):
     leader.configure(outgoing=["a"])
     leader.commit -= 1
     assert leader.ask("list") == (OK, [list("abc"), ["a"], ["l"], [], [], INDEX])
     assert leader.ask("add", "b") is None
 
 
-def test_an_uncommitted_configuration_is_no_answer(leader):
+def test_list_request_is_not_answered_with_an_uncommitted_configuration(leader):
     leader.commit -= 1
     assert leader.ask("list") is None
     leader.membership.step_down()
     assert [code for code, _ in leader.replies] == [UNKNOWN]
 
 
-def test_a_change_is_answered_by_its_own_entry_once_that_is_not_joint(leader):
+def test_change_is_answered_only_when_its_final_non_joint_configuration_is_applied(leader):
     assert leader.ask("remove", "c") is None
     leader.membership.apply(INDEX)
     leader.configure(outgoing=["a"])
@@ -242,14 +245,14 @@ def test_a_change_is_answered_by_its_own_entry_once_that_is_not_joint(leader):
     assert [code for code, _ in leader.replies] == [OK]
 
 
-def test_waiting_changes_are_limited(leader, monkeypatch):
+def test_too_many_waiting_membership_changes_raise_overloaded(leader, monkeypatch):
     monkeypatch.setattr("raftplug.replica.members.membership._MAX_WAITING", 1)
     leader.ask("remove", "c")
     with pytest.raises(Overloaded):
         leader.ask("remove", "c")
 
 
-def test_a_change_before_the_cluster_has_an_id_names_none(leader):
+def test_change_records_an_empty_cluster_id_before_the_cluster_has_an_id(leader):
     leader.context.node.cluster_identity.id = None
     leader.ask("remove", "c")
     assert leader.begun[0].cluster_id == b""
@@ -264,7 +267,7 @@ def test_without_a_cluster_identity_a_change_keeps_the_recorded_id(leader):
 
 
 @pytest.mark.parametrize(("before", "after", "text"), [([], ["a"], "is a witness"), (["a"], [], "is no witness")])
-def test_a_directory_is_a_witness_always_or_never(leader, before, after, text):
+def test_data_directory_cannot_switch_between_witness_and_full_member(leader, before, after, text):
     check, make = leader.membership.check_witness, leader.core.Configuration
     check(make(["b"]))
     assert leader.context.replica_status.is_witness is None

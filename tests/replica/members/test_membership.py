@@ -1,4 +1,4 @@
-"""The plan of a change of members: pure, without a driver."""
+"""Tests for `plan`, the pure function that computes the target configuration of a membership change."""
 
 from __future__ import annotations
 
@@ -60,6 +60,8 @@ def test_a_plan_changes_what_the_action_says_and_nothing_else(
         ("add", ["~client"], "member"),
     ],
 )
-def test_a_plan_that_does_not_fit_the_members_is_refused(core: Any, action: str, members: list[str], text: str) -> None:
+def test_plan_rejects_an_action_that_is_invalid_for_the_current_members(
+    core: Any, action: str, members: list[str], text: str
+) -> None:
     with pytest.raises(InvalidArgument, match=text):
         plan(group(core), *decode(action, members)[:2])

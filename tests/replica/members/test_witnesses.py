@@ -1,4 +1,4 @@
-"""Witnesses: voters that keep no state machine and never lead."""
+"""Tests for witnesses: voters that keep no state machine and never lead."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from support.processes import server as server
 from support.world import GROUP, Counter, World
 
 
-def test_a_configuration_with_a_witness_comes_back_as_it_was(core: SimpleNamespace) -> None:
+def test_configuration_with_a_witness_survives_an_encode_decode_round_trip(core: SimpleNamespace) -> None:
     first = core.Configuration(("a", "b", "w"), directory_ids={"a": b"1"}, witnesses=("w",))
     again = core.Configuration.decode(first.encode())
     assert again == first
@@ -34,26 +34,26 @@ def test_a_configuration_with_a_witness_comes_back_as_it_was(core: SimpleNamespa
     assert again.is_voter("w") and not again.may_lead("w") and again.may_lead("a")
 
 
-def test_a_configuration_without_witnesses_has_the_bytes_it_always_had(core: SimpleNamespace) -> None:
+def test_configuration_without_witnesses_keeps_its_original_encoding(core: SimpleNamespace) -> None:
     assert core.Configuration((1, 2)).encode().hex() == "9592010290909090"
     assert core.Configuration((1, 2), witnesses=(2,)).encode().hex() == "96920102909090909102"
 
 
 @pytest.mark.parametrize("witnesses", [(3, 3), 3, (True,)], ids=["twice", "one", "bool"])
-def test_witnesses_that_cannot_be_are_refused(core: SimpleNamespace, witnesses: Any) -> None:
+def test_configuration_rejects_a_malformed_witness_list(core: SimpleNamespace, witnesses: Any) -> None:
     data = [[1, 2, 3], [], [4], [], [], list(witnesses) if isinstance(witnesses, tuple) else witnesses]
     with pytest.raises(InvalidArgument):
         core.Configuration.from_plain(data)
 
 
-def test_a_change_passes_through_every_witness_of_both_halves(core: SimpleNamespace) -> None:
+def test_joint_configuration_contains_the_witnesses_of_both_halves(core: SimpleNamespace) -> None:
     before = core.Configuration((1, 2, 3), witnesses=(3,))
     joint = before.enter_joint(core.Configuration((1, 2, 4), witnesses=(4,)))
     assert joint.witnesses == (3, 4)
     assert joint.leave_joint().witnesses == (4,)
 
 
-def test_who_neither_votes_nor_is_to_is_no_witness(core: SimpleNamespace) -> None:
+def test_configuration_drops_witnesses_that_are_neither_voters_nor_joining(core: SimpleNamespace) -> None:
     assert core.Configuration((1, 2, 3), learners=(4,), witnesses=(3, 4, 9)).witnesses == (3,)
 
 
@@ -134,7 +134,7 @@ def test_a_client_that_asks_a_witness_is_answered_by_another_node(world: World) 
     ("action", "id"),
     [("demote", "n3"), ("promote", "n3"), ("add", "n3"), ("learn", "n3"), ("witness", "n1")],
 )
-def test_no_member_becomes_a_witness_in_place_or_ceases_to_be_one(world: World, action: str, id: str) -> None:
+def test_member_cannot_switch_between_witness_and_full_member_in_place(world: World, action: str, id: str) -> None:
     add_to(world, 1)
     before = driver(world, "n1").raft.configuration
     with pytest.raises(InvalidArgument, match=f"'{id}' cannot become a witness, nor cease to be one: remove it"):
@@ -149,7 +149,7 @@ def test_the_last_voter_that_may_lead_cannot_leave(world: World) -> None:
 
 
 @pytest.mark.slow_cases
-def test_a_witness_that_is_added_again_as_another_member_needs_another_directory(world: World) -> None:
+def test_witness_added_again_as_a_full_member_needs_a_new_data_directory(world: World) -> None:
     add_to(world, 30)
     world.until(lambda: driver(world).raft.snapshot_index > 0)
     with contextlib.suppress(Removed):
@@ -172,7 +172,7 @@ class Full(Counter):
 
 @pytest.fixture
 def witnessed(cluster: Cluster, tmp_path: Path) -> Iterator[tuple[Cluster, Any, Full]]:
-    """n1 and n2 as processes, and the witness w in this one."""
+    """Run n1 and n2 as subprocesses, and the witness w in this process."""
     cluster.start(*PEERS, bootstrap=True)
     succeeded(cluster.run("members remove", "n3"))
     assert cluster.nodes.pop("n3").wait() == 0
@@ -187,7 +187,7 @@ def witnessed(cluster: Cluster, tmp_path: Path) -> Iterator[tuple[Cluster, Any, 
 
 
 @pytest.mark.slow
-def test_writes_go_on_with_one_full_node_and_a_witness(witnessed: tuple[Cluster, Any, Full], tmp_path: Path) -> None:
+def test_writes_continue_with_one_full_node_and_a_witness(witnessed: tuple[Cluster, Any, Full], tmp_path: Path) -> None:
     cluster, node, machine = witnessed
     assert "witness" in succeeded(cluster.run("members list")).stdout
     refused(cluster.run("members demote", "w"), 2, "w", "remove it, then add it")

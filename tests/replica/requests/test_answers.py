@@ -1,4 +1,4 @@
-"""What callers are told when their node stops, is removed, diverges, steps down or takes a snapshot over."""
+"""Tests for the replies that callers get when their node stops, diverges, steps down or installs a snapshot."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from support.world import GROUP, IDS, World
 
 
 class Told:
-    """Requests of a client, handed to a node's replica, and what it answers."""
+    """Passes a client's requests directly to a node's replica, and records the replies."""
 
     def __init__(self, world: World, id: str) -> None:
         self.driver: Any = world.nodes[id].drivers[GROUP]
@@ -76,8 +76,8 @@ def others_of(id: str) -> list[str]:
 
 
 @pytest.mark.slow_cases
-def test_what_a_snapshot_covers_ends_as_unknown_as_soon_as_it_is_taken_over(core: Any) -> None:
-    """It may be in the snapshot: the deposed leader cannot see."""
+def test_deposed_leaders_proposals_end_as_unknown_when_it_installs_a_covering_snapshot(core: Any) -> None:
+    """The deposed leader cannot tell whether the snapshot includes its proposals."""
     world = World(core, settings=Settings(snapshot_entries=10, keep_entries=0))
     old = world.elect()
     world.cut.add(old)
@@ -95,8 +95,8 @@ def test_what_a_snapshot_covers_ends_as_unknown_as_soon_as_it_is_taken_over(core
     assert told.codes() == {-1: OK, 1: UNKNOWN}  # -1: a progress report.
 
 
-def test_the_rejection_by_another_directory_confirms_no_read(core: Any) -> None:
-    """Of three one is cut off, and another has a new directory: who leads cannot know that nobody else does."""
+def test_rejection_from_a_member_with_a_new_data_directory_does_not_confirm_a_read(core: Any) -> None:
+    """One follower is cut off, and the other has a new directory, so the leader cannot rule out another leader."""
     world = World(core)
     leader = world.elect()
     world.result(world.propose(leader, {"add": 1}))
@@ -130,7 +130,7 @@ def test_the_rejection_by_another_directory_confirms_no_read(core: Any) -> None:
 
 @pytest.mark.slow_cases
 @pytest.mark.usefixtures("protocol_2")
-def test_what_was_read_of_a_state_is_not_told_once_the_state_is_known_to_be_wrong(core: Any) -> None:
+def test_read_in_progress_fails_with_diverged_once_the_state_is_known_to_be_wrong(core: Any) -> None:
     world = SlowWorld(core, settings=Settings(digest_entries=10), machine=SlowDigested)
     leader = world.make_slow()
     other = others_of(leader)[0]
@@ -150,7 +150,7 @@ def test_what_was_read_of_a_state_is_not_told_once_the_state_is_known_to_be_wron
 
 
 @pytest.mark.usefixtures("protocol_2")
-def test_a_client_is_not_told_the_result_of_a_replica_that_has_diverged(core: Any) -> None:
+def test_diverged_leader_replies_unknown_to_a_client_instead_of_the_result(core: Any) -> None:
     world = SlowWorld(core, settings=Settings(digest_entries=10), machine=SlowDigested)
     leader = world.make_slow()
     world.machines[leader].flipped = 1  # type: ignore[attr-defined]
@@ -169,7 +169,7 @@ def test_a_client_is_not_told_the_result_of_a_replica_that_has_diverged(core: An
 
 
 @pytest.mark.usefixtures("protocol_2")
-def test_a_replica_that_has_diverged_tells_its_own_caller_no_result(core: Any) -> None:
+def test_diverged_leader_raises_outcome_unknown_to_a_local_caller(core: Any) -> None:
     world = SlowWorld(core, settings=Settings(digest_entries=10), machine=SlowDigested)
     leader = world.make_slow()
     world.machines[leader].flipped = 1  # type: ignore[attr-defined]
@@ -187,7 +187,7 @@ def test_a_replica_that_has_diverged_tells_its_own_caller_no_result(core: Any) -
 
 
 @pytest.mark.usefixtures("protocol_2")
-def test_a_leader_that_has_diverged_appends_nothing_of_anybody(core: Any) -> None:
+def test_diverged_leader_appends_no_local_or_client_proposals(core: Any) -> None:
     world = World(core, settings=Settings(digest_entries=10), machine=DigestedCounter)
     leader = world.elect()
     world.machines[leader].flipped = 1  # type: ignore[attr-defined]
@@ -207,7 +207,7 @@ def test_a_leader_that_has_diverged_appends_nothing_of_anybody(core: Any) -> Non
     assert told.codes() == {1: REFUSED_NOT_LEADER, 2: REFUSED_NOT_LEADER}
 
 
-def test_when_a_node_stops_everybody_who_waits_is_told_what_is_known(world: World) -> None:
+def test_node_shutdown_fails_appended_writes_as_unknown_and_refuses_other_requests(world: World) -> None:
     leader = world.elect()
     world.result(world.propose(leader, {"add": 1}))
     world.run(300)
@@ -227,7 +227,7 @@ def test_when_a_node_stops_everybody_who_waits_is_told_what_is_known(world: Worl
     assert told.codes() == {1: UNKNOWN, 2: REFUSED_NOT_LEADER}
 
 
-def test_when_a_node_stops_a_read_that_looks_at_the_machine_ends(core: Any) -> None:
+def test_node_shutdown_fails_running_and_queued_reads_with_unavailable(core: Any) -> None:
     world = SlowWorld(core)
     leader = world.make_slow()
     world.hold = True
@@ -241,7 +241,7 @@ def test_when_a_node_stops_a_read_that_looks_at_the_machine_ends(core: Any) -> N
 
 
 @pytest.mark.slow_cases
-def test_a_read_that_looks_at_the_machine_ends_at_its_deadline(core: Any) -> None:
+def test_running_and_queued_reads_fail_at_their_deadline_if_the_machine_hangs(core: Any) -> None:
     world = SlowWorld(core)
     leader = world.make_slow()
     world.hold = True
@@ -253,7 +253,7 @@ def test_a_read_that_looks_at_the_machine_ends_at_its_deadline(core: Any) -> Non
 
 
 @pytest.mark.slow_cases
-def test_an_answer_to_an_earlier_life_of_a_node_is_not_taken(world: World) -> None:
+def test_reply_addressed_to_another_incarnation_of_the_node_is_ignored(world: World) -> None:
     leader = world.elect()
     other = others_of(leader)[0]
     world.result(world.propose(other, {"add": 1}))
@@ -268,7 +268,7 @@ def test_an_answer_to_an_earlier_life_of_a_node_is_not_taken(world: World) -> No
     assert future.result(0) == 99
 
 
-def test_what_waits_for_a_successor_is_bounded(core: Any) -> None:
+def test_requests_held_during_a_leadership_transfer_are_limited_by_max_pending(core: Any) -> None:
     world = World(core, settings=Settings(max_pending=3))
     leader = world.elect()
     world.result(world.propose(leader, {"add": 1}))
@@ -283,7 +283,7 @@ def test_what_waits_for_a_successor_is_bounded(core: Any) -> None:
     assert sorted(told.answers) == list(range(10))
 
 
-def test_what_waits_for_a_successor_is_redirected_to_it(world: World) -> None:
+def test_requests_held_during_a_leadership_transfer_are_redirected_to_the_successor(world: World) -> None:
     old = world.elect()
     world.result(world.propose(old, {"add": 1}))
     successor = others_of(old)[0]
@@ -295,7 +295,7 @@ def test_what_waits_for_a_successor_is_redirected_to_it(world: World) -> None:
     assert told.answers == {0: (REFUSED_NOT_LEADER, successor)}
 
 
-def test_what_clients_ask_counts_against_the_bounds_of_a_leader(core: Any) -> None:
+def test_leader_enforces_max_pending_and_max_transition_bytes_on_client_requests(core: Any) -> None:
     world = World(core, settings=Settings(max_pending=3, max_transition_bytes=100))
     leader = world.elect()
     world.result(world.propose(leader, {"add": 1}))
@@ -307,7 +307,7 @@ def test_what_clients_ask_counts_against_the_bounds_of_a_leader(core: Any) -> No
     assert told.codes() == {0: REFUSED_TOO_LARGE, 4: REFUSED_OVERLOADED, 5: REFUSED_OVERLOADED}
 
 
-def test_a_leader_that_steps_down_says_of_what_it_appended_that_it_is_unknown(world: World) -> None:
+def test_leader_that_steps_down_replies_unknown_for_appended_client_requests(world: World) -> None:
     old = world.elect()
     world.result(world.propose(old, {"add": 1}))
     world.cut.add(old)
@@ -327,7 +327,7 @@ def test_a_leader_that_steps_down_says_of_what_it_appended_that_it_is_unknown(wo
 
 
 @pytest.mark.slow
-def test_no_field_of_a_request_or_reply_stops_a_replica(core):
+def test_malformed_field_in_a_request_or_reply_does_not_stop_the_replica(core):
     """The compiled core checks annotated types, which must not turn a peer's odd value into a TypeError."""
     world = World(core)
     leader = world.elect()

@@ -1,4 +1,4 @@
-"""Reads beside writes, slow queries, batch sizes, logged limits, and bounds in bytes."""
+"""Tests for fairness between reads and writes, slow queries, batch sizes, logged quotas, and byte limits."""
 
 import copy
 from concurrent import futures
@@ -57,7 +57,7 @@ def deferring(core):
 
 
 @pytest.mark.slow
-def test_a_deferred_query_runs_once_for_as_long_as_its_caller_waits_and_writes_go_on(core):
+def test_deferred_query_runs_once_blocks_no_write_and_is_cancelled_on_timeout(core):
     world, leader, follower, asked = deferring(core)
     patient = call(world, follower, "remote", codec.encode(1))
     hasty = call(world, follower, "remote", codec.encode(2), timeout_ms=1_000)
@@ -96,7 +96,9 @@ def test_a_slow_commit_logs_a_forwarded_transition_once(core):
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize(("fixed_us", "each_us", "least", "most"), [(2_000, 1, 200, 1_024), (0, 2_000, 1, 8)])
-def test_batches_are_large_only_if_their_cost_is_fixed(core, fixed_us, each_us, least, most):
+def test_batches_are_large_only_if_their_cost_is_per_batch_rather_than_per_transition(
+    core, fixed_us, each_us, least, most
+):
     class Database(Counter):
         def apply_batch(self, transitions):
             if self is world.machines[leader]:
@@ -124,7 +126,7 @@ class Full(Counter):
 
 
 @pytest.mark.slow_cases
-def test_the_leaders_limits_bind_every_replica_and_outlast_the_log(core):
+def test_leaders_state_quota_applies_on_every_replica_and_survives_log_compaction(core):
     settings = Settings(max_state_bytes=1_000, history_bytes=7, snapshot_entries=2)
     world, leader, follower = started(core, machine=Full, settings=settings)
     for id in (leader, follower):
@@ -149,7 +151,7 @@ class Unmeasured:
 
 
 @pytest.mark.slow_cases
-def test_a_machine_without_sizes_has_a_problem_while_its_snapshot_exceeds_the_quota(core):
+def test_machine_without_state_sizes_reports_quota_reached_while_its_snapshot_is_too_large(core):
     world, leader, _ = started(core, machine=Unmeasured, settings=Settings(max_state_bytes=2_000, snapshot_entries=2))
     for text, codes in [("x" * 5_000, ["quota_reached"]), ("", [])]:
         for _ in range(6):
@@ -160,7 +162,7 @@ def test_a_machine_without_sizes_has_a_problem_while_its_snapshot_exceeds_the_qu
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("arguments", [("wait", codec.encode(bytes(600))), ("read", id, STALE, 600)])
-def test_queries_are_refused_beyond_their_bytes_until_there_is_room_again(core, arguments):
+def test_queries_over_the_byte_limit_fail_with_overloaded_until_earlier_queries_end(core, arguments):
     world, leader, _ = started(core, machine=Full, settings=Settings(max_uncommitted_bytes=1_000))
     for _ in range(2):
         calls = [call(world, leader, *arguments, timeout_ms=20) for _ in range(3)]

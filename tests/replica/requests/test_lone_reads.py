@@ -1,4 +1,4 @@
-"""Reads that come one at a time ask only a quorum, and that delays none of them for long."""
+"""Tests for sequential reads, for which the leader asks only a quorum.  That must not delay any read for long."""
 
 import pytest
 
@@ -20,7 +20,7 @@ def warm(core):
 
 
 @pytest.mark.parametrize("dead", [0, 1])
-def test_a_dead_follower_delays_one_read_by_three_milliseconds(core, dead):
+def test_dead_follower_delays_only_the_first_read_and_by_at_most_3_ms(core, dead):
     world, leader, followers = warm(core)
     usual = read_ms(world, leader)
     assert len({world.raft(leader).progress[id].asked for id in followers}) == 2
@@ -31,7 +31,7 @@ def test_a_dead_follower_delays_one_read_by_three_milliseconds(core, dead):
 
 
 @pytest.mark.parametrize("reader", [0, 1])
-def test_a_follower_that_reads_gets_the_commit_index_with_its_answer(core, reader):
+def test_follower_read_right_after_a_write_needs_no_extra_round_trip(core, reader):
     world, leader, followers = warm(core)
     usual = read_ms(world, followers[reader])
     world.result(world.propose(leader, {"add": 1}))

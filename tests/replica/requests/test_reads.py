@@ -1,4 +1,4 @@
-"""Reads by each consistency, in whole nodes; the rules behind them are tested elsewhere."""
+"""Tests for reads at each consistency level, on whole nodes.  The underlying Raft rules are tested elsewhere."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from support.world import World
 GET = {"op": "get", "key": "k"}
 
 
-def test_followers_and_learners_answer_linearizably(tmp_path: Path) -> None:
+def test_learner_reads_are_linearizable(tmp_path: Path) -> None:
     with (
         virtually_leading() as (cluster, _),
         Node("n4", url=cluster.url, data_dir=tmp_path, machine="kv", join=True) as learner,
@@ -30,14 +30,14 @@ def test_followers_and_learners_answer_linearizably(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_reads_that_come_together_share_a_round() -> None:
+def test_concurrent_reads_share_read_index_rounds() -> None:
     with virtually_leading() as (_, node):
         node.read(GET)
         loop = inside(node).loop
         before = loop.inspect().frames
         answers = [node.read_async(GET) for _ in range(2_000)]
         assert [answer.result() for answer in answers] == [0] * 2_000
-        # A round of its own for each would be 4,000 frames; heartbeats and announcements are among these.
+        # A round per read would take 4,000 frames.  The count includes heartbeats and announcements.
         assert loop.inspect().frames - before < 400
 
 
@@ -55,20 +55,20 @@ def test_a_stale_read_needs_no_quorum_and_a_linearizable_one_does() -> None:
 
 
 @pytest.mark.slow_cases
-def test_a_quiet_group_holds_no_lease_and_wakes_on_a_read(core) -> None:
+def test_quiesced_group_holds_no_lease_and_wakes_on_a_read(core) -> None:
     world = World(core, settings=Settings(lease_ms=400))
     leader = world.elect()
     world.until(lambda: world.driver(leader).status()["quiesced"])
     assert world.result(world.read(leader, consistency="lease")) == 0
     world.until(lambda: world.driver(leader).status()["quiesced"])
     world.cut = {leader}
-    with pytest.raises((Unavailable, NotLeader)):  # A lease that had been kept would answer.
+    with pytest.raises((Unavailable, NotLeader)):  # With a leftover lease, the read would succeed.
         world.result(world.read(leader, 300, "lease"))
 
 
 @pytest.mark.slow
-def test_a_lease_is_not_kept_over_a_transfer() -> None:
-    """Whoever led keeps nothing that it could answer by, and shows what its successor acknowledged."""
+def test_lease_read_sees_the_latest_write_after_a_leadership_transfer() -> None:
+    """The former leader must drop its lease, and return the writes that its successor acknowledged."""
     with virtually_leading(Settings(lease_ms=400)) as (cluster, node):
         client = cluster.client
         for value in range(1, 11):
@@ -79,7 +79,7 @@ def test_a_lease_is_not_kept_over_a_transfer() -> None:
 
 
 @pytest.mark.slow
-def test_what_a_query_raises_is_the_readers_error_by_every_consistency() -> None:
+def test_query_exception_raises_query_failed_at_every_consistency_level() -> None:
     with virtually_leading(Settings(lease_ms=400)) as (cluster, node):
         client = cluster.client
         for consistency in ("linearizable", "lease", "stale"):

@@ -1,4 +1,7 @@
-"""Keyed objects start from a checkpoint as from a snapshot, with any code."""
+"""Tests that keyed objects restart from a checkpoint as they would from a snapshot, even with different code.
+
+With the `reads_no_rows` fixture, any attempt to load the rows from a snapshot fails.
+"""
 
 import shutil
 
@@ -77,7 +80,7 @@ def test_an_idle_group_restarts_with_its_sessions_and_without_a_replay_or_a_snap
 
 
 @pytest.mark.slow
-def test_a_kill_at_any_moment_reads_no_rows(core, tmp_path, reads_no_rows):
+def test_restart_after_a_kill_at_any_moment_does_not_reload_rows_from_a_snapshot(core, tmp_path, reads_no_rows):
     fleet = Keyed(core, tmp_path, settings=Settings(snapshot_entries=7))
     for count in range(1, 30):
         assert fleet.add(ADD) == count
@@ -86,7 +89,7 @@ def test_a_kill_at_any_moment_reads_no_rows(core, tmp_path, reads_no_rows):
 
 
 @pytest.mark.slow_cases
-def test_a_kill_during_a_snapshot_resumes_from_its_state(fleet, reads_no_rows):
+def test_restart_after_a_kill_during_a_snapshot_resumes_from_a_checkpoint(fleet, reads_no_rows):
     driver = fleet.driver(fleet.one)
     fleet.add(ADD)
     fleet.until(lambda: driver.applied == fleet.driver(fleet.first).applied)
@@ -98,7 +101,9 @@ def test_a_kill_during_a_snapshot_resumes_from_its_state(fleet, reads_no_rows):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_making", [False, True])
-def test_a_clean_stop_and_a_start_with_edited_code_read_no_rows(fleet, reads_no_rows, monkeypatch, is_making):
+def test_restart_with_edited_code_after_a_clean_stop_resumes_from_the_checkpoint(
+    fleet, reads_no_rows, monkeypatch, is_making
+):
     def endless(*_):
         while True:
             fleet.now += 1_000
@@ -118,7 +123,7 @@ def test_a_clean_stop_and_a_start_with_edited_code_read_no_rows(fleet, reads_no_
 
 
 @pytest.mark.slow_cases
-def test_the_last_checkpoint_waits_for_the_disk(fleet):
+def test_final_checkpoint_at_shutdown_is_synced_to_disk(fleet):
     fleet.add(ADD)
     fleet.stop(fleet.one)
     store = fleet.machines[fleet.one].store
@@ -126,14 +131,14 @@ def test_the_last_checkpoint_waits_for_the_disk(fleet):
 
 
 @pytest.mark.slow
-def test_edited_code_goes_on_from_the_checkpoints_of_killed_nodes(fleet, reads_no_rows):
+def test_edited_code_resumes_from_the_checkpoints_of_killed_nodes(fleet, reads_no_rows):
     fleet.start(Doubling, *IDS)
     assert fleet.add(ADD) == 3
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("kind", "snapshots"), [(Account, False), (Doubling, True)])
-def test_only_edited_code_makes_a_snapshot_after_its_start_and_then_survives_without_its_file(fleet, kind, snapshots):
+def test_only_edited_code_takes_a_snapshot_at_startup_and_losing_the_row_file_is_safe(fleet, kind, snapshots):
     before = fleet.raft(fleet.one).snapshot_index
     fleet.start(kind, *IDS)
     fleet.run(500)
@@ -146,7 +151,7 @@ def test_only_edited_code_makes_a_snapshot_after_its_start_and_then_survives_wit
 
 
 @pytest.mark.slow
-def test_a_leader_that_stops_before_its_seal_is_committed_saves_that_state(fleet, reads_no_rows):
+def test_leader_stopping_before_its_seal_commits_checkpoints_the_unsealed_state(fleet, reads_no_rows):
     fleet.stop(fleet.one)
     (other,), pending = set(fleet.followers) - {fleet.one}, fleet.propose(fleet.first, ADD)
     fleet.until(lambda: fleet.has(Status.UNSEALED, fleet.first))
@@ -176,7 +181,7 @@ def test_a_checkpoint_of_another_log_is_ignored(fleet, core, tmp_path):
 
 
 @pytest.mark.slow
-def test_a_checkpoint_outlasts_the_record_of_outcomes(fleet):
+def test_checkpoint_is_used_even_if_the_outcome_record_is_lost(fleet):
     for id in IDS:
         fleet.rows[id].outcome_file = None
     fleet.start(Doubling, *IDS)
@@ -205,7 +210,7 @@ def test_a_checkpoint_does_not_hide_that_a_skipped_entry_was_executed(fleet):
 
 
 @pytest.mark.slow
-def test_no_checkpoint_overtakes_a_snapshot_that_is_owed(fleet):
+def test_no_checkpoint_is_written_while_a_required_snapshot_is_pending(fleet):
     driver = fleet.driver(fleet.one)
     before = driver.applied
     driver.compaction.pin(before + 100)
@@ -215,7 +220,7 @@ def test_no_checkpoint_overtakes_a_snapshot_that_is_owed(fleet):
 
 
 @pytest.mark.slow
-def test_a_stop_makes_the_snapshot_that_is_owed(fleet):
+def test_shutdown_takes_a_required_snapshot_that_is_still_pending(fleet):
     driver = fleet.driver(fleet.one)
     driver.compaction.pin(driver.applied)
     driver.execution.freeze()
@@ -224,7 +229,7 @@ def test_a_stop_makes_the_snapshot_that_is_owed(fleet):
 
 
 @pytest.mark.slow
-def test_the_state_of_a_checkpoint_is_kept_before_entries_of_other_code(fleet):
+def test_checkpointed_state_is_snapshotted_before_executing_entries_of_other_code(fleet):
     changed = fleet.driver(fleet.one).agreement.verifier.trail.changed
     del fleet.nodes[fleet.one]
     for id in (others := list(fleet.nodes)):

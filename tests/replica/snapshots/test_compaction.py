@@ -1,4 +1,4 @@
-"""Snapshots come in proportion to the log, bound it in bytes, and hold up no commit."""
+"""Tests that snapshots are taken in proportion to log growth, bound the log's size, and do not block commits."""
 
 import threading
 from contextlib import ExitStack
@@ -47,7 +47,7 @@ def write(world, count):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("state", "interval"), [(10, 10_000), (30_000, 30_000), (60_000, 40_000), (100_000, 50_000)])
-def test_a_snapshot_is_due_when_the_log_equals_a_small_one_or_half_a_large_one(core, state, interval):
+def test_snapshot_is_due_when_the_log_reaches_a_small_states_size_or_half_a_large_states(core, state, interval):
     world = World(core, settings=DEFAULT, machine=lambda: Streaming(lambda: [bytes(state)]))
     count, largest = write(world, 200)
     assert 3 <= count <= 1 + 210_000 // interval
@@ -62,7 +62,7 @@ def test_explicit_snapshot_entries_counts_entries_whatever_their_size(core, ever
     assert write(world, 100)[0] == count
 
 
-def test_entries_commit_while_an_iterator_yields_nothing(core):
+def test_entries_commit_while_stream_snapshot_yields_only_empty_parts(core):
     steps = []
 
     def parts():
@@ -77,7 +77,7 @@ def test_entries_commit_while_an_iterator_yields_nothing(core):
     assert 0 < len(steps) < 1_000
 
 
-def test_entries_commit_while_an_iterator_blocks(tmp_path):
+def test_entries_commit_while_stream_snapshot_blocks(tmp_path):
     blocked, release = threading.Event(), threading.Event()
 
     def parts():
@@ -99,7 +99,7 @@ def test_entries_commit_while_an_iterator_blocks(tmp_path):
 
 
 @pytest.mark.parametrize(("stored_at", "due"), [(0, 26), (10, 26), (30, 46)])
-def test_the_log_beside_a_snapshot_of_objects_does_not_count_for_the_next_one(stored_at, due, monkeypatch):
+def test_entries_logged_while_a_keyed_snapshot_is_written_do_not_count_toward_the_next(stored_at, due, monkeypatch):
     monkeypatch.setattr(policy, "_KEPT_BYTES", 16 << 20)
     megabytes = Mock(_settings=Settings(), _raft=Mock(snapshot_index=10), stored_at=stored_at)
     megabytes.snapshot_size = megabytes._checkpoints.size = lambda: 100 << 20

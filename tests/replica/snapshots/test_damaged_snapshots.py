@@ -1,4 +1,4 @@
-"""A stored snapshot that cannot be read is not served, relied on or loaded, and a new one replaces it."""
+"""Tests that an unreadable stored snapshot is not served, relied on or loaded, and that a new snapshot replaces it."""
 
 from unittest.mock import Mock
 
@@ -31,7 +31,7 @@ def store_of(snapshot, read=None, damaged=None):
     return store
 
 
-def test_a_request_that_meets_damage_has_the_snapshot_replaced_and_only_then_deleted():
+def test_snapshot_found_corrupt_by_a_piece_request_is_deleted_only_after_its_replacement():
     store = store_of(OLD, Mock(side_effect=Corrupt("a bad piece")))
     for member in ("n2", "n3"):
         store.on_request(member, encode_request(OLD, 0), 0)
@@ -55,7 +55,7 @@ def test_a_repair_does_not_write_over_the_damaged_snapshot():
 
 
 @cases("error", [StateDamaged, KeyError])
-def test_a_patch_that_meets_damage_is_refused_and_has_the_files_checked(error):
+def test_patch_request_that_hits_damage_is_refused_and_triggers_a_file_check(error):
     context, applier = Mock(settings=Settings(), raft=Mock(now=0), damage=Damage(GROUP, int)), Mock()
     applier.machine.patches.make.side_effect = error("a bad row")
     source = PatchSource(context, applier, store_of(OLD), Mock(), Mock())
@@ -76,7 +76,7 @@ def test_a_log_that_damage_has_emptied_does_not_count_as_a_group_without_data(re
 
 
 @cases("is_damaged", [False, True])
-def test_a_checkpoint_is_not_enough_for_a_stop_beside_a_damaged_snapshot(is_damaged):
+def test_checkpoint_is_not_enough_at_shutdown_if_the_snapshot_is_damaged(is_damaged):
     compaction = Mock(_store=Mock(is_damaged=is_damaged), _raft=Mock(snapshot_index=5), _pinned_index=0)
     compaction._replay.record.diverged = 0
     assert Compaction._ends_with_checkpoint(compaction) == (not is_damaged)
@@ -93,7 +93,7 @@ def test_a_checkpoint_is_not_enough_for_a_stop_beside_a_damaged_snapshot(is_dama
         (6, {"_may_begin_snapshot.return_value": False}, False),
     ],
 )
-def test_a_capture_is_kept_only_if_it_is_still_right_and_improves_on_the_stored_snapshot(index, facts, is_kept):
+def test_captured_state_is_saved_only_if_still_allowed_and_better_than_the_stored_snapshot(index, facts, is_kept):
     compaction = Mock(_store=store_of(OLD), _raft=Mock(snapshot_index=OLD.index), **facts)
     Compaction._end_capture(compaction, index, 1, 0, iter([b"state"]))
     assert (compaction._store.making is not None) == is_kept
@@ -127,7 +127,7 @@ def world():
     return Saved()
 
 
-def test_an_idle_replica_makes_its_damaged_snapshot_again(world):
+def test_idle_replica_recreates_its_damaged_snapshot(world):
     driver = world.driver(world.one)
     compaction, damaged = driver.compaction, driver.snapshots.current
     world.nodes[world.one].mark_ready(driver)
@@ -145,7 +145,7 @@ class WithOwnSnapshot(Counter):
 
 
 @cases("piece", [HEADER, LAST])
-def test_a_node_that_starts_with_a_damaged_snapshot_takes_no_state_but_the_leaders(world, piece):
+def test_node_starting_with_a_damaged_snapshot_gets_the_leaders_state_not_get_snapshots(world, piece):
     world.flip(piece)
     with pytest.raises(Corrupt):
         world.restart(world.one, settings=Settings(repair_log=0))
@@ -155,21 +155,21 @@ def test_a_node_that_starts_with_a_damaged_snapshot_takes_no_state_but_the_leade
     world.until(lambda: world.machines[world.one].value == 7, 2_000)
 
 
-def test_a_node_that_has_joined_starts_without_the_snapshot_that_names_its_members(world, monkeypatch):
+def test_joined_node_recovers_even_if_its_only_member_list_is_in_the_damaged_snapshot(world, monkeypatch):
     monkeypatch.setattr(RecordStorage, "configuration", lambda *_: codec.encode(core.Configuration([]).plain()))
     world.flip(HEADER)
     world.restart(world.one)
     world.until(lambda: world.machines[world.one].value == 7, 2_000)
 
 
-def test_a_node_that_knows_no_other_refuses_a_damaged_snapshot(world):
+def test_node_with_a_damaged_snapshot_and_no_known_peers_refuses_to_start(world):
     world.flip(HEADER)
     world.storages[world.one].heard = {}
     with pytest.raises(Corrupt, match="no other node is known: restore a backup"):
         world.boot(world.one)
 
 
-def test_a_rebuild_that_meets_a_damaged_snapshot_copies_another_members(world):
+def test_rebuild_copies_another_members_state_if_the_local_snapshot_is_damaged(world):
     def reset():
         machine.value = 0
         return True

@@ -1,4 +1,4 @@
-"""A replica reports an erasure as complete only when nothing older is left, and otherwise says what it waits for."""
+"""Tests that a replica confirms an erasure only when no older data is left, and otherwise says what it waits for."""
 
 import pytest
 
@@ -113,17 +113,17 @@ def test_an_erasure_waits_while_obsolete_pieces_are_deleted(single):
     index = single.move("elsewhere")
     assert single.answers(index)[-1] is None
     snapshots = single.driver(single.first).snapshots
-    snapshots.discard(snapshots.new_slot(), 10_000)  # As large as this, a snapshot takes hundreds of writes to delete.
+    snapshots.discard(snapshots.new_slot(), 10_000)  # A snapshot this large takes hundreds of writes to delete.
     assert "older snapshot" in single.answer(index)
 
 
-def test_a_member_that_lacks_the_deletion_does_not_begin(single):
+def test_erasure_waits_on_a_member_that_has_not_applied_the_deletion(single):
     index = single.move(SECRET)
     assert single.answers(index + 1, count=3) == ["it is catching up"] * 3
 
 
 @pytest.mark.slow_cases
-def test_a_member_that_is_copying_a_snapshot_does_not_begin(single):
+def test_erasure_waits_on_a_member_that_is_installing_a_snapshot(single):
     follower = single.followers[0]
     index = single.move(SECRET)
     single.until(lambda: single.driver(follower).applied >= index)

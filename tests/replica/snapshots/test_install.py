@@ -1,4 +1,4 @@
-"""A download shares its writes with the replica's own snapshot."""
+"""Tests that a download's disk writes are merged with those of the replica's own snapshot."""
 
 from unittest.mock import Mock
 
@@ -8,7 +8,7 @@ from raftplug.replica.snapshots.snapshots import Snapshots
 from raftplug.storage.snapshot_format import SnapshotBuilder
 
 
-def test_a_snapshot_in_the_making_keeps_its_pieces_while_a_patch_is_fetched():
+def test_snapshot_being_written_keeps_its_pieces_while_a_patch_is_downloaded():
     stored, settings = Mock(snapshot=None, incoming=None, leftovers=(), damaged=None), Settings()
     store = Snapshots(stored=stored, settings=settings, send=Mock(), read=Mock())
     installer = Installer(Mock(settings=settings, raft=Mock(now=0)), stored, store, Mock())

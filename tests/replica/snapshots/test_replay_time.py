@@ -1,4 +1,4 @@
-"""Small entries that are slow to apply call for a snapshot by their time."""
+"""Tests that small entries that are slow to apply trigger a snapshot by their replay time."""
 
 import pytest
 
@@ -69,7 +69,7 @@ def test_explicit_snapshot_entries_counts_entries_whatever_their_time(core, ever
     assert len(world.captured) == count
 
 
-def test_time_without_entries_calls_for_no_snapshot(core):
+def test_idle_time_does_not_trigger_a_snapshot(core):
     world = lone_node(core, entry_ms=1)
     for _ in range(5):
         write(world, 1)
@@ -77,7 +77,7 @@ def test_time_without_entries_calls_for_no_snapshot(core):
     assert not world.captured
 
 
-def test_slow_entries_leave_a_snapshot_half_of_the_time(core):
+def test_snapshot_gets_half_of_the_time_while_slow_entries_are_applied(core):
     world = lone_node(core, entry_ms=20, stream_ms=200)
     futures = [world.propose("n1", {"add": 1}) for _ in range(190)]
     world.result(futures[-1])

@@ -1,4 +1,4 @@
-"""A failed snapshot is tried again, without a busy loop, and its problem ends with its cause."""
+"""Tests that a failed snapshot is retried without a busy loop, and that its problem clears once the cause is gone."""
 
 import pytest
 
@@ -35,13 +35,13 @@ def fleet(core):
     return fleet
 
 
-def test_the_log_names_the_line_that_failed(fleet, caplog):
+def test_snapshot_failure_is_logged_with_its_source_location(fleet, caplog):
     logged = [record.getMessage() for record in caplog.get_records("setup")]
     assert sum(f"made no snapshot: ValueError: not now (at {__file__}:" in line for line in logged) == len(IDS)
 
 
 @pytest.mark.slow
-def test_attempts_are_rare_while_the_cause_stays_and_the_problem_ends_with_it(fleet, caplog):
+def test_failing_snapshot_is_retried_rarely_and_its_problem_clears_on_success(fleet, caplog):
     for _ in range(60):
         fleet.add(-1)
         fleet.run(500)
@@ -54,7 +54,7 @@ def test_attempts_are_rare_while_the_cause_stays_and_the_problem_ends_with_it(fl
 
 
 @pytest.mark.slow
-def test_an_idle_group_notices_that_a_cause_outside_the_state_has_gone(fleet):
+def test_idle_group_retries_a_failed_snapshot_without_new_entries(fleet):
     for machine in fleet.machines.values():
         machine.is_broken = True
     fleet.add(100)
@@ -65,7 +65,7 @@ def test_an_idle_group_notices_that_a_cause_outside_the_state_has_gone(fleet):
     fleet.until(lambda: not failing(fleet), 10_000)
 
 
-def test_a_backup_gets_an_attempt_of_its_own_and_learns_how_it_ended(fleet):
+def test_backup_request_forces_a_snapshot_attempt_and_gets_its_result(fleet):
     driver = fleet.driver(fleet.first)
 
     def backup():
@@ -85,7 +85,7 @@ def test_a_backup_gets_an_attempt_of_its_own_and_learns_how_it_ended(fleet):
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize(("amount", "is_saved"), [(100, True), (-1, False)])
-def test_a_stop_gets_one_attempt_without_a_pause(fleet, amount, is_saved):
+def test_shutdown_makes_one_snapshot_attempt_without_waiting_for_the_backoff(fleet, amount, is_saved):
     fleet.add(amount)
     fleet.run(50)
     id = fleet.followers[0]
@@ -95,7 +95,7 @@ def test_a_stop_gets_one_attempt_without_a_pause(fleet, amount, is_saved):
     assert (driver.raft.snapshot_index == driver.applied) == is_saved
 
 
-def test_a_slow_attempt_lengthens_the_pause_and_a_new_protocol_ends_it():
+def test_slow_snapshot_attempt_lengthens_the_backoff_and_a_protocol_upgrade_ends_it():
     retry = Retry()
     retry.begin_attempt(0, index=7, protocol=3, is_stopping=False)
     retry.pause(5_000_000, is_repeated=False)

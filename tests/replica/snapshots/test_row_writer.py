@@ -1,4 +1,4 @@
-"""The rows of a checkpoint are written beside the loop, whatever the disk does meanwhile."""
+"""Tests for writing a checkpoint's rows outside the event loop, including on a slow or full disk."""
 
 import errno
 import threading
@@ -85,7 +85,7 @@ def fleet(core, tmp_path):
 
 
 def refuse_writes(file, after=0):
-    """Let the disk be full from one of the statements that write."""
+    """Simulate a full disk for every writing statement after the first `after`."""
     execute, numbers = file._execute, count()
 
     def limited(statement, values):
@@ -97,7 +97,7 @@ def refuse_writes(file, after=0):
 
 
 @pytest.mark.slow_cases
-def test_calls_go_on_while_rows_are_written_and_the_checkpoint_counts_only_afterwards(fleet):
+def test_calls_continue_while_rows_are_written_and_the_checkpoint_counts_only_afterwards(fleet):
     before = fleet.checkpoints.index
     index = fleet.freeze()
     assert [fleet.deposit(key) for key in "abc"] == [2, 2, 1]
@@ -145,7 +145,7 @@ def test_a_full_disk_stops_an_idle_replica_which_then_rebuilds_its_state(fleet):
 
 
 @pytest.mark.slow_cases
-def test_a_read_that_meets_the_full_disk_first_is_refused_as_by_a_stopped_replica(fleet):
+def test_read_that_first_hits_the_full_disk_fails_with_unavailable(fleet):
     fleet.freeze()
     fleet.deposit("b")
     refuse_writes(fleet.store.file)
@@ -163,7 +163,7 @@ def test_a_read_that_meets_the_full_disk_first_is_refused_as_by_a_stopped_replic
 
 
 @pytest.mark.slow
-def test_a_query_that_raises_out_of_space_itself_has_failed(fleet):
+def test_out_of_space_raised_by_the_query_itself_is_query_failed(fleet):
     driver, future = fleet.driver(fleet.first), Future()
 
     def query(_):
@@ -190,7 +190,7 @@ def test_a_snapshot_waits_for_its_rows_and_calls_do_not(fleet):
 
 
 @pytest.mark.slow
-def test_a_stop_does_not_wait_for_a_writer_that_is_busy_elsewhere(fleet):
+def test_shutdown_checkpoints_without_waiting_for_a_busy_writer_thread(fleet):
     fleet.freeze()
     fleet.deposit("b")
     applied = fleet.driver(fleet.first).applied
@@ -200,7 +200,7 @@ def test_a_stop_does_not_wait_for_a_writer_that_is_busy_elsewhere(fleet):
 
 
 @pytest.mark.slow
-def test_without_a_thread_the_loop_writes_the_rows(fleet):
+def test_event_loop_writes_the_rows_if_no_thread_is_available(fleet):
     def no_thread(job, done):
         raise Unavailable("no thread")
 
@@ -211,7 +211,7 @@ def test_without_a_thread_the_loop_writes_the_rows(fleet):
 
 
 @pytest.mark.slow
-def test_a_large_memtable_ends_the_delay(fleet, monkeypatch):
+def test_large_memtable_triggers_a_checkpoint_without_the_usual_delay(fleet, monkeypatch):
     monkeypatch.setattr(fleet.store, "_most_bytes", 8_000)
     fleet.is_slow = True
     for key in range(40):
@@ -221,7 +221,7 @@ def test_a_large_memtable_ends_the_delay(fleet, monkeypatch):
 
 
 @pytest.mark.slow
-def test_changed_objects_are_encoded_a_few_at_a_time(fleet, monkeypatch):
+def test_changed_objects_are_encoded_before_the_checkpoint_begins(fleet, monkeypatch):
     machine, changed = fleet.machines[fleet.first], []
     begin_checkpoint = machine.begin_checkpoint
     monkeypatch.setattr(
@@ -261,7 +261,7 @@ def test_a_full_disk_at_any_statement_leaves_the_last_commit(tmp_path):
     assert after == 5
 
 
-def test_a_slow_disk_holds_up_no_read_and_no_change_until_memory_is_at_its_bound(tmp_path, monkeypatch):
+def test_slow_disk_blocks_no_read_or_write_until_the_memtable_limit_is_reached(tmp_path, monkeypatch):
     monkeypatch.setattr(store_module, "_MAX_BYTES", 50_000)
     store = Store(RowFile(tmp_path / FILE))
     table = Table(store, "objects")

@@ -1,4 +1,7 @@
-"""Snapshots go in pieces from disk to disk, and whatever happens to the pieces, what is installed is what was made."""
+"""Tests for the snapshot format, piecewise snapshot downloads, and state machines with their own storage.
+
+Whatever happens to the pieces in transit, the installed snapshot must equal the original.
+"""
 
 from __future__ import annotations
 
@@ -62,14 +65,14 @@ def test_data_encoded_in_parts_has_the_same_bytes(value: Any) -> None:
 
 
 @pytest.mark.parametrize("value", [(1, 2), {1.5: 1}, 1 << 64, "\ud800", [object()], {"a": {"b": {1, 2}}}])
-def test_what_is_no_plain_data_is_refused_in_parts_too(value: Any) -> None:
+def test_encode_in_parts_rejects_values_that_are_not_plain_data(value: Any) -> None:
     with pytest.raises(InvalidTransition):
         list(codec.encode_in_parts(value))
 
 
 @pytest.mark.slow
 @given(PLAIN_DATA, st.lists(st.binary(max_size=40)), st.integers(1, 50))
-def test_a_snapshot_is_read_as_it_was_made_however_it_was_cut(data: Any, parts: list[bytes], piece_bytes: int) -> None:
+def test_snapshot_reads_back_unchanged_for_any_piece_size(data: Any, parts: list[bytes], piece_bytes: int) -> None:
     configuration, sessions = [["n1"], [], [], [], {}], [0, [], []]
     for kind, machine in ((PLAIN, codec.encode_in_parts(data)), (STREAM, iter(parts))):
         stream = snapshot_format.contents(configuration, sessions, kind, machine)
@@ -90,13 +93,13 @@ def test_a_snapshot_is_read_as_it_was_made_however_it_was_cut(data: Any, parts: 
             assert b"".join(reader.stream()) == b"".join(parts)
 
 
-def test_a_digest_is_of_the_place_too() -> None:
+def test_snapshot_digest_covers_the_index_term_and_log_checksum() -> None:
     digests = {made(b"state", place=place)[0].digest for place in ((7, 2, 99), (8, 2, 99), (7, 3, 99), (7, 2, 98))}
     assert len(digests) == 4
 
 
 @pytest.mark.parametrize("damage", ["flipped", "missing", "repeated", "exchanged"])
-def test_other_bytes_have_another_digest(damage: str) -> None:
+def test_verify_detects_corrupted_missing_repeated_or_swapped_pieces(damage: str) -> None:
     snapshot, pieces = made(bytes(range(50)))
     if damage == "flipped":
         pieces[2] = bytes([pieces[2][0] ^ 1]) + pieces[2][1:]
@@ -123,7 +126,7 @@ def test_other_bytes_have_another_digest(damage: str) -> None:
         {"digest": b"short"},
     ],
 )
-def test_an_offer_that_cannot_be_is_refused(change: dict[str, Any]) -> None:
+def test_snapshot_offer_with_impossible_fields_is_rejected(change: dict[str, Any]) -> None:
     good = {"index": 7, "term": 2, "checksum": 99, "size": 50, "count": 5, "digest": bytes(32)}
     snapshot_format.checked(StoredSnapshot(**good))
     with pytest.raises(MalformedMessage):
@@ -132,7 +135,7 @@ def test_an_offer_that_cannot_be_is_refused(change: dict[str, Any]) -> None:
 
 @pytest.mark.slow
 @given(st.binary(max_size=80))
-def test_bytes_that_are_no_piece_are_refused(body: bytes) -> None:
+def test_decode_piece_rejects_random_bytes(body: bytes) -> None:
     with pytest.raises(MalformedMessage):
         snapshot_transfer.decode_piece(body)
 
@@ -142,7 +145,9 @@ def test_bytes_that_are_no_piece_are_refused(body: bytes) -> None:
 
 @settings(max_examples=60)
 @given(st.integers(0, 10_000), st.integers(1, 60), st.integers(1, 200))
-def test_pieces_are_stored_once_in_order_whatever_becomes_of_them(seed: int, count: int, window: int) -> None:
+def test_download_stores_each_piece_once_in_order_despite_loss_duplication_and_delay(
+    seed: int, count: int, window: int
+) -> None:
     chance, patience = random.Random(seed), 100
     snapshot, pieces = made(bytes(index % 251 for index in range(10 * count)))
     fetch = SnapshotDownload(snapshot, "n2", 0, window, patience)
@@ -153,8 +158,8 @@ def test_pieces_are_stored_once_in_order_whatever_becomes_of_them(seed: int, cou
         assert now < 1_000_000, "it ends"
         for number in fetch.wanted(now):
             assert len(stored) <= number < len(stored) + max(1, window // 10), "no more than the window holds"
-            for _ in range(chance.choice((0, 1, 1, 1, 2))):  # Lost, or doubled …
-                on_their_way.append((now + chance.randint(1, 150), number))  # … or late, or overtaken.
+            for _ in range(chance.choice((0, 1, 1, 1, 2))):  # Lost, or duplicated …
+                on_their_way.append((now + chance.randint(1, 150), number))  # … or late, or reordered.
         now = min([at for at, _ in on_their_way] + [fetch.deadline()])
         for at, number in sorted(on_their_way):
             if at <= now:
@@ -166,8 +171,8 @@ def test_pieces_are_stored_once_in_order_whatever_becomes_of_them(seed: int, cou
     assert stored == pieces
 
 
-def test_a_piece_that_came_before_another_source_was_asked_is_stored_all_the_same() -> None:
-    """Simulator seeds 7036 and 7303: it was lost, and the pieces after it stood in its place."""
+def test_download_keeps_an_out_of_order_piece_when_it_switches_source() -> None:
+    """Simulator seeds 7036 and 7303: the early piece was lost, and the following pieces took its place."""
     snapshot = StoredSnapshot(20, 2, 7, 6, 3, bytes(32), slot=4)
     fetch = SnapshotDownload(snapshot, "n1", 0, 1_000, 500)
     assert fetch.wanted(0) == [0, 1, 2]
@@ -182,7 +187,7 @@ def test_a_piece_that_came_before_another_source_was_asked_is_stored_all_the_sam
     assert fetch.is_complete()
 
 
-def test_who_turns_to_another_source_asks_it_though_the_first_one_has_nothing_more() -> None:
+def test_download_asks_the_new_source_after_the_first_no_longer_has_the_snapshot() -> None:
     snapshot, pieces = made(bytes(100))
     fetch = SnapshotDownload(snapshot, "n1", 0, 20, 500)
     assert fetch.wanted(0) == [0, 1]
@@ -194,8 +199,8 @@ def test_who_turns_to_another_source_asks_it_though_the_first_one_has_nothing_mo
     assert [piece.data for piece in fetch.storable()] == pieces[:1]
 
 
-def test_no_snapshot_is_made_while_the_one_before_and_the_current_one_are_fetched() -> None:
-    """A third one would take the first away from who fetches it."""
+def test_no_snapshot_is_made_while_the_previous_and_current_ones_are_both_being_downloaded() -> None:
+    """A third snapshot would delete the first while a member is still downloading it."""
     first, second = (StoredSnapshot(index, 1, 7, 6, 3, bytes([index]) * 32, slot=index) for index in (10, 20))
     stored = StoredGroup(1, None, first, [], 11)
     kept = snapshots.Snapshots(
@@ -211,7 +216,7 @@ def test_no_snapshot_is_made_while_the_one_before_and_the_current_one_are_fetche
     assert kept.may_make(later)
 
 
-def test_what_was_not_asked_for_changes_nothing() -> None:
+def test_download_ignores_unrequested_and_duplicate_pieces() -> None:
     snapshot, pieces = made(bytes(100))
     fetch = SnapshotDownload(snapshot, "n2", 0, 20, 100)
     assert fetch.wanted(0) == [0, 1]
@@ -229,11 +234,11 @@ def test_what_was_not_asked_for_changes_nothing() -> None:
 
 
 class Traffic:
-    """Sees, and may lose or change, what nodes say to each other; counts the pieces that are asked for."""
+    """Intercepts the nodes' messages, may drop or change them, and records the piece requests."""
 
     def __init__(self, world: World) -> None:
         self.world = world
-        self.asked: list[tuple[str, Any, int]] = []  # Who, whom, which.
+        self.asked: list[tuple[str, Any, int]] = []  # Requester, source, piece number.
         self.lose: Any = lambda source, target, kind, body: False
         self.change: Any = lambda source, kind, body: body
         for id in IDS:
@@ -256,7 +261,7 @@ class Traffic:
 
 
 def behind(core: Any, limits: Settings = SMALL, machine: type[Counter] = Counter) -> tuple[World, Traffic, str, str]:
-    """Three nodes of which one, the last result, needs a snapshot of some twenty pieces, which is on its way."""
+    """Return a world, its traffic, its leader, and a follower that needs a snapshot of about twenty pieces."""
     world = World(core, settings=limits, machine=machine)
     traffic = Traffic(world)
     leader = world.elect()
@@ -279,7 +284,7 @@ def download_of(world: World, id: str) -> snapshot_transfer.SnapshotDownload | N
 
 
 def in_the_middle(world: World, id: str) -> snapshot_transfer.SnapshotDownload:
-    """Go on until `id` has fetched some pieces, and not all."""
+    """Run until `id` has downloaded some of the pieces, but not all."""
 
     def some() -> bool:
         fetch = download_of(world, id)
@@ -298,7 +303,7 @@ def caught_up(world: World, id: str) -> None:
 
 
 def nothing_is_left(world: World, *ids: str) -> None:
-    """Each disk holds its snapshot, and no piece of another one."""
+    """Assert that each disk holds its snapshot, and no piece of any other snapshot."""
     for id in ids:
         stored = world.storages[id].load(GROUP)
         assert stored is not None and stored.snapshot is not None
@@ -310,7 +315,7 @@ def kinds(world: World, id: str) -> list[str]:
 
 
 @pytest.mark.slow_cases
-def test_each_piece_is_asked_for_once_and_no_more_than_the_window_at_a_time(core: Any) -> None:
+def test_lagging_follower_requests_each_snapshot_piece_once_and_in_order(core: Any) -> None:
     world, traffic, _, lagging = behind(core)
     caught_up(world, lagging)
     numbers = traffic.numbers(lagging)
@@ -335,7 +340,7 @@ def test_lost_pieces_are_asked_for_again(core: Any) -> None:
 
 
 @pytest.mark.slow
-def test_a_damaged_piece_is_as_good_as_lost(core: Any) -> None:
+def test_corrupted_piece_is_dropped_and_the_download_still_completes(core: Any) -> None:
     world, traffic, _, lagging = behind(core)
     chance = random.Random(5)
 
@@ -349,7 +354,7 @@ def test_a_damaged_piece_is_as_good_as_lost(core: Any) -> None:
 
 
 @pytest.mark.slow
-def test_a_snapshot_with_another_digest_is_refused_and_fetched_anew(core: Any) -> None:
+def test_downloaded_snapshot_with_a_wrong_digest_is_refused_and_downloaded_again(core: Any) -> None:
     world, traffic, _, lagging = behind(core)
     forged: list[int] = []
 
@@ -373,7 +378,7 @@ def test_a_snapshot_with_another_digest_is_refused_and_fetched_anew(core: Any) -
 
 
 @pytest.mark.slow
-def test_a_fetch_goes_on_after_a_restart_where_it_stopped(core: Any) -> None:
+def test_download_resumes_where_it_stopped_after_a_restart(core: Any) -> None:
     world, traffic, _, lagging = behind(core)
     have = in_the_middle(world, lagging).have
     traffic.asked.clear()
@@ -384,8 +389,8 @@ def test_a_fetch_goes_on_after_a_restart_where_it_stopped(core: Any) -> None:
 
 
 @pytest.mark.slow
-def test_a_fetch_that_a_restart_finds_complete_is_taken_over(core: Any) -> None:
-    """Nothing else is written on that disk, so nothing else notices."""
+def test_download_completed_just_before_a_crash_is_installed_after_the_restart(core: Any) -> None:
+    """The node writes nothing else to its disk, so no other write triggers the installation."""
     world, _, leader, lagging = behind(core)
     fetch = in_the_middle(world, lagging)
     jobs = world.stuck[lagging] = []
@@ -393,7 +398,7 @@ def test_a_fetch_that_a_restart_finds_complete_is_taken_over(core: Any) -> None:
         while jobs:
             jobs.pop()()
         world.run(1)
-    jobs.pop()()  # Its last pieces are durable, and it dies before it hears of that.
+    jobs.pop()()  # The last pieces are durable, but the node crashes before it is notified.
     del world.stuck[lagging]
     stored = world.storages[lagging].load(GROUP)
     assert stored is not None and stored.incoming is not None
@@ -404,7 +409,7 @@ def test_a_fetch_that_a_restart_finds_complete_is_taken_over(core: Any) -> None:
 
 
 @pytest.mark.slow_cases
-def test_a_fetch_goes_on_while_another_leader_offers_another_snapshot(core: Any) -> None:
+def test_download_continues_from_its_source_when_a_new_leader_offers_a_snapshot(core: Any) -> None:
     world, traffic, old, lagging = behind(core)
     fetch = in_the_middle(world, lagging)
     new = next(id for id in IDS if id not in (old, lagging))
@@ -414,7 +419,7 @@ def test_a_fetch_goes_on_while_another_leader_offers_another_snapshot(core: Any)
     def lose(source: str, target: Any, kind: int, body: bytes) -> bool:
         if kind == SNAPSHOT and source == new:
             offers.append(target)
-        return kind == PIECE_REQUEST and not offers  # So slow that the other one leads, and offers its own, meanwhile.
+        return kind == PIECE_REQUEST and not offers  # Stall until the new leader offers its snapshot.
 
     traffic.lose = lose
     world.until(lambda: bool(offers))
@@ -424,8 +429,8 @@ def test_a_fetch_goes_on_while_another_leader_offers_another_snapshot(core: Any)
 
 
 @pytest.mark.slow
-def test_a_fetch_ends_though_newer_snapshots_are_offered_all_the_time(core: Any) -> None:
-    """A leader that is fast must not keep away for ever who fetches slowly."""
+def test_slow_download_is_not_restarted_by_offers_of_newer_snapshots(core: Any) -> None:
+    """A fast leader must not keep a slow follower from ever catching up."""
     world, traffic, leader, lagging = behind(core)
     fetch = in_the_middle(world, lagging)
     offered: set[int] = set()
@@ -450,7 +455,7 @@ def test_a_fetch_ends_though_newer_snapshots_are_offered_all_the_time(core: Any)
 
 
 @pytest.mark.slow
-def test_a_fetch_turns_to_the_new_leader_when_the_old_one_is_dead(core: Any) -> None:
+def test_download_switches_to_the_new_leader_when_the_old_leader_is_dead(core: Any) -> None:
     world, traffic, old, lagging = behind(core)
     in_the_middle(world, lagging)
     world.cut.add(old)
@@ -460,7 +465,7 @@ def test_a_fetch_turns_to_the_new_leader_when_the_old_one_is_dead(core: Any) -> 
 
 
 @pytest.mark.slow
-def test_a_snapshot_stays_while_it_is_fetched_and_so_does_the_log_after_it(core: Any) -> None:
+def test_leader_keeps_a_snapshot_and_the_following_log_while_it_is_being_downloaded(core: Any) -> None:
     world, traffic, leader, lagging = behind(core)
     fetch = in_the_middle(world, lagging)
     traffic.lose = lambda source, target, kind, body: kind == PIECE_REQUEST and world.random.random() < 0.6
@@ -481,7 +486,7 @@ def test_a_snapshot_stays_while_it_is_fetched_and_so_does_the_log_after_it(core:
 
 
 @pytest.mark.slow
-def test_what_is_overtaken_leaves_nothing_on_any_disk(core: Any) -> None:
+def test_superseded_snapshots_leave_no_pieces_on_any_disk(core: Any) -> None:
     world, _, leader, lagging = behind(core)
     caught_up(world, lagging)
     world.run(15_000)
@@ -492,11 +497,11 @@ def test_what_is_overtaken_leaves_nothing_on_any_disk(core: Any) -> None:
 
 
 @pytest.mark.slow
-def test_a_snapshot_is_not_loaded_while_a_newer_one_takes_its_place(core: Any) -> None:
-    """A new node waits with its first one, which says nothing of it; its machine takes its time over the second."""
+def test_snapshot_is_not_loaded_while_a_newer_one_replaces_it(core: Any) -> None:
+    """A new node defers loading its first snapshot, which does not list it.  Its machine is slow to load the second."""
     world, jobs = World(core, settings=SMALL), []
     leader = world.elect()
-    tags = [f"tag number {number:10}" for number in range(50)]  # So long that the state is in pieces of its own.
+    tags = [f"tag number {number:10}" for number in range(50)]  # Long enough for the state to fill separate pieces.
     for tag in tags[:25]:
         world.result(world.propose(leader, {"add": 1, "tag": tag}))
     world.make("n4")
@@ -509,7 +514,7 @@ def test_a_snapshot_is_not_loaded_while_a_newer_one_takes_its_place(core: Any) -
     first = driver.inspect().loading
     assert driver.is_witness is None
     world.cut.add("n4")
-    world.boot(leader)  # It had kept for the new node what follows that snapshot.
+    world.boot(leader)  # The leader had kept the log after that snapshot for the new node.
     leader = world.elect()
     for tag in tags[25:]:
         world.result(world.propose(leader, {"add": 1, "tag": tag}))
@@ -534,7 +539,7 @@ def test_a_snapshot_is_not_loaded_while_a_newer_one_takes_its_place(core: Any) -
 
 
 class Slow(Counter):
-    """Streams as slowly as one part in two milliseconds."""
+    """Takes two milliseconds to stream each part."""
 
     world: Any = None
 
@@ -552,7 +557,7 @@ class Slow(Counter):
 
 
 @pytest.mark.slow
-def test_a_snapshot_in_the_making_that_is_overtaken_leaves_nothing_on_the_disk(core: Any) -> None:
+def test_unfinished_snapshot_superseded_by_a_download_leaves_no_pieces_on_disk(core: Any) -> None:
     world = Slow.world = World(core, settings=SMALL, machine=Slow)
     leader = world.elect()
     lagging = next(id for id in IDS if id != leader)
@@ -566,7 +571,7 @@ def test_a_snapshot_in_the_making_that_is_overtaken_leaves_nothing_on_the_disk(c
     while own.making is None or own.making.count < 2:
         write(1)
     world.cut.add(lagging)
-    world.stuck[lagging] = []  # Its disk hangs before all of the snapshot is there.
+    world.stuck[lagging] = []  # The disk hangs before the snapshot is completely written.
     write(60)
     world.run(2_000)
     assert own.making is not None and own.making.count >= 2
@@ -581,7 +586,7 @@ def test_a_snapshot_in_the_making_that_is_overtaken_leaves_nothing_on_the_disk(c
 
 
 @pytest.mark.slow
-def test_what_a_restart_finds_of_a_snapshot_in_the_making_goes_and_harms_no_other(core: Any) -> None:
+def test_restart_deletes_an_unfinished_snapshots_pieces_without_harming_the_next_snapshot(core: Any) -> None:
     later = replace(SMALL, snapshot_entries=SMALL.snapshot_entries + 2)  # The fence and the grant add no data.
     world = Slow.world = World(core, settings=later, machine=Slow)
     leader = world.elect()
@@ -598,7 +603,7 @@ def test_what_a_restart_finds_of_a_snapshot_in_the_making_goes_and_harms_no_othe
     assert stored is not None and stored.leftovers
     own = snapshots_of(world, other)
     world.stuck[other] = []
-    world.until(lambda: own.making is not None)  # It begins before all that was left over is gone.
+    world.until(lambda: own.making is not None)  # It begins before all leftovers are deleted.
     assert own.making.slot > max(each.slot for each in stored.leftovers)
     for job in world.stuck.pop(other):
         job()
@@ -610,7 +615,7 @@ def test_what_a_restart_finds_of_a_snapshot_in_the_making_goes_and_harms_no_othe
 
 
 @pytest.mark.slow_cases
-def test_any_number_may_fetch_at_once_each_at_its_own_pace(core: Any) -> None:
+def test_several_clients_download_the_same_snapshot_at_their_own_pace(core: Any) -> None:
     world, _, leader, lagging = behind(core)
     caught_up(world, lagging)
     driver = world.nodes[leader].drivers[GROUP]
@@ -659,7 +664,7 @@ def back_up(world: World, client: ClientLoop, node: str) -> Download:
 
 
 @pytest.mark.slow_cases
-def test_backups_one_after_the_other_do_not_wait(core: Any) -> None:
+def test_consecutive_backups_do_not_wait_for_each_other(core: Any) -> None:
     world = World(core, settings=SMALL)
     leader, client = world.elect(), world.client()
     for number in range(6):
@@ -702,12 +707,12 @@ class Streaming(Counter):
 
 
 @pytest.mark.slow
-def test_transitions_go_on_while_a_snapshot_is_written_and_are_not_in_it(core: Any) -> None:
+def test_snapshot_streamed_during_writes_holds_a_consistent_prefix_of_the_transitions(core: Any) -> None:
     world = World(core, settings=SMALL, machine=Streaming)
     leader = world.elect()
     for number in range(8):
         world.result(world.propose(leader, {"add": 1, "tag": number}))
-    world.stuck[leader] = []  # Its disk: so a snapshot stays in the making for as long as the test says.
+    world.stuck[leader] = []  # A hung disk keeps the snapshot unfinished until the test releases it.
     futures = [world.propose(leader, {"add": 1, "tag": number}) for number in range(8, 30)]
     world.run(300)
     for job in world.stuck.pop(leader):
@@ -724,7 +729,7 @@ def test_transitions_go_on_while_a_snapshot_is_written_and_are_not_in_it(core: A
 
 
 @pytest.mark.slow_cases
-def test_a_machine_that_streams_is_restored_by_what_it_streamed(core: Any) -> None:
+def test_streamed_snapshot_restores_a_lagging_follower_and_restarted_nodes(core: Any) -> None:
     world, _, _, lagging = behind(core, machine=Streaming)
     caught_up(world, lagging)
     assert kinds(world, lagging)[-1] == "installed"
@@ -735,7 +740,7 @@ def test_a_machine_that_streams_is_restored_by_what_it_streamed(core: Any) -> No
 
 
 @pytest.mark.slow
-def test_a_machine_whose_stream_fails_is_told_of_and_costs_nothing_but_space(core: Any) -> None:
+def test_failing_stream_snapshot_is_reported_and_writes_continue_without_compaction(core: Any) -> None:
     class Broken(Counter):
         def stream_snapshot(self, last_included_index: int, last_included_term: int) -> Iterator[bytes]:
             def parts() -> Iterator[bytes]:
@@ -756,7 +761,7 @@ def test_a_machine_whose_stream_fails_is_told_of_and_costs_nothing_but_space(cor
 
 
 @pytest.mark.slow_cases
-def test_an_offer_to_a_machine_that_takes_no_snapshots_changes_nothing(core: Any) -> None:
+def test_malformed_snapshot_offer_is_rejected_and_starts_no_download(core: Any) -> None:
     world, _, leader, lagging = behind(core)
     driver = world.nodes[lagging].drivers[GROUP]
     current = snapshots_of(world, leader).current
@@ -772,7 +777,7 @@ def test_an_offer_to_a_machine_that_takes_no_snapshots_changes_nothing(core: Any
 
 
 class OnDisk(Streaming):
-    """The counter with a disk of its own, which outlives it, and on which it commits every few entries."""
+    """A counter with its own storage, which survives restarts.  It commits there every few entries."""
 
     disks: dict[int, dict[str, Any]] = {}  # noqa: RUF012
 
@@ -835,7 +840,7 @@ def on_disk(world: World, id: str) -> OnDisk:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("every", [0, 10])
-def test_a_machine_on_disk_is_given_only_what_it_does_not_have(core: Any, every: int) -> None:
+def test_restarted_on_disk_machine_is_given_only_the_entries_that_it_lacks(core: Any, every: int) -> None:
     limits = Settings(snapshot_entries=every, keep_entries=0, snapshot_piece_bytes=PIECE_BYTES)
     world = DiskWorld(core, limits)
     leader = world.elect()
@@ -865,8 +870,8 @@ def test_a_machine_on_disk_is_given_only_what_it_does_not_have(core: Any, every:
 @pytest.mark.slow
 @pytest.mark.usefixtures("has_seals")
 @pytest.mark.parametrize("loses_outcomes", [False, True])
-def test_a_state_that_is_ahead_of_the_entries_is_neither_saved_nor_compared(core: Any, loses_outcomes) -> None:
-    """After a restart a machine on disk holds more than the entries that it is taken through, some at a time."""
+def test_on_disk_state_ahead_of_the_replay_is_neither_snapshotted_nor_compared(core: Any, loses_outcomes) -> None:
+    """After a restart, an on-disk machine's state is ahead of the entries, which are replayed a few at a time."""
     world = DiskWorld(core, Settings(snapshot_entries=0, max_append_bytes=200))
     leader = world.elect()
     lagging = next(id for id in IDS if id != leader)
@@ -901,7 +906,7 @@ def test_a_state_that_is_ahead_of_the_entries_is_neither_saved_nor_compared(core
 
 
 @pytest.mark.slow_cases
-def test_a_transition_that_a_machine_on_disk_has_is_not_executed_again_for_who_repeats_it(core: Any) -> None:
+def test_retried_request_is_not_executed_again_on_a_restarted_on_disk_machine(core: Any) -> None:
     world = DiskWorld(core, Settings(snapshot_entries=0))
     world.elect()
     client = world.client(session="mine")
@@ -924,7 +929,7 @@ def test_a_transition_that_a_machine_on_disk_has_is_not_executed_again_for_who_r
     assert all(on_disk(world, id).executed == list(range(1, 31)) for id in IDS)
 
 
-def test_what_a_machine_on_disk_has_is_executed_for_good_and_its_table_of_sessions_can_be_read() -> None:
+def test_requests_already_applied_on_disk_are_recorded_in_the_session_table_as_unknown() -> None:
     machine = OnDisk()
     machine.disk["index"] = 3
     applying = Applier(
@@ -951,7 +956,7 @@ def test_what_a_machine_on_disk_has_is_executed_for_good_and_its_table_of_sessio
 
 
 @pytest.mark.slow_cases
-def test_a_machine_on_disk_that_is_far_behind_is_given_a_snapshot_and_told_its_index(core: Any) -> None:
+def test_lagging_on_disk_machine_gets_a_snapshot_and_its_index_via_set_applied_index(core: Any) -> None:
     world = DiskWorld(core, SMALL)
     leader = world.elect()
     lagging = next(id for id in IDS if id != leader)
@@ -968,7 +973,7 @@ def test_a_machine_on_disk_that_is_far_behind_is_given_a_snapshot_and_told_its_i
     assert all(on_disk(world, id).value == 61 for id in IDS)
 
 
-def test_a_machine_that_is_ahead_of_the_log_is_refused(core: Any) -> None:
+def test_on_disk_machine_ahead_of_the_log_raises_wrong_directory(core: Any) -> None:
     world = DiskWorld(core, SMALL)
     world.elect()
     world.disks["n1"]["index"] = 1_000
