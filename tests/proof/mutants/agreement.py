@@ -5,10 +5,10 @@ from mutants.mutant import Mutant
 VERIFIER, SEALER = "replica/agreement/verifier.py", "replica/agreement/sealer.py"
 REPORTS = "replica/agreement/reports.py"
 TESTS = (
-    "tests/replica/agreement/test_agreement.py::test_the_last_leader_with_a_code_yields_also_while_a_member_is_away",
-    "tests/replica/agreement/test_agreement.py::test_a_leader_in_the_minority_executes_no_backlog_for_the_sake_of_a_session",
-    "tests/replica/agreement/test_agreement.py::test_the_jobs_of_a_backlog_share_a_seal",
-    "tests/replica/agreement/test_agreement.py::test_a_member_shows_no_outcome_of_its_own_while_other_code_has_the_grant",
+    "tests/replica/agreement/test_agreement.py::test_last_leader_with_old_code_yields_to_the_majority_even_if_a_member_is_down",
+    "tests/replica/agreement/test_agreement.py::test_leader_with_minority_code_does_not_execute_inherited_entries_to_open_a_session",
+    "tests/replica/agreement/test_agreement.py::test_backlog_of_writes_shares_a_few_seals_under_strict_outcomes",
+    "tests/replica/agreement/test_agreement.py::test_stale_reads_never_expose_outcomes_of_code_that_lacks_the_grant",
 )
 
 MUTANTS = tuple(
@@ -118,7 +118,7 @@ MUTANTS += (
         "self._held = []",
         "pass",
         tests=(
-            "tests/replica/agreement/test_agreement.py::test_a_result_that_was_held_for_a_replaced_state_is_never_shown",
+            "tests/replica/agreement/test_agreement.py::test_unsealed_result_ends_as_outcome_unknown_if_the_leaders_state_is_replaced",
         ),
     ),
 )

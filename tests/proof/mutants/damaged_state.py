@@ -9,7 +9,7 @@ REPAIR = "tests/replica/test_harmless_repair.py::test_"
 ROWS = "tests/classes/keyed/test_row_guards.py::test_"
 KEPT = "tests/proof/test_bad_disks.py::test_damaged_files_are_kept_until_their_repair_has_succeeded"
 OVERRULES = (TESTS + "the_healthy_majority_overrules_a_damaged_leaders_seal_and_reports_the_entry",)
-CONDITIONS = (TESTS + "only_a_majority_with_equal_code_overrules_only_retracted_outcomes",)
+CONDITIONS = (TESTS + "seal_is_overruled_only_if_retracted_and_by_a_majority_with_identical_code",)
 RETRACTION = "replica/agreement/retraction.py"
 
 MUTANTS = (
@@ -19,7 +19,7 @@ MUTANTS = (
         "MachineSnapshots.capture",
         "chain(pauses, parts)",
         "parts",
-        tests=(TESTS + "a_damaged_state_becomes_no_snapshot",),
+        tests=(TESTS + "damaged_state_is_not_saved_in_a_snapshot",),
     ),
     Mutant(
         "seal of a damaged state stands",
@@ -47,7 +47,7 @@ MUTANTS = (
         "is_overruled",
         " and is_unanimous",
         "",
-        tests=(RULES + "a_majority_overrules_a_seal_unless_two_of_it_are_known_to_differ",),
+        tests=(RULES + "majority_overrules_a_seal_unless_two_of_its_members_contradict_each_other",),
     ),
     Mutant(
         "retraction waits for the disk",
@@ -63,7 +63,7 @@ MUTANTS = (
         "Sealer._is_seal_overruled",
         "not has_healthy_voter",
         "False",
-        tests=(PARTS + "only_a_voter_that_has_retracted_nothing_overrules_a_seal",),
+        tests=(PARTS + "waiving_a_seal_requires_a_voter_that_has_retracted_nothing",),
     ),
     Mutant(
         "a reproduced seal is overruled",
@@ -79,7 +79,7 @@ MUTANTS = (
         "Verifier.differ_from_record",
         "elif awaits_seal",
         "elif False",
-        tests=(PARTS + "a_replay_that_differs_from_an_unsealed_retracted_outcome_awaits_a_seal_or_a_copy",),
+        tests=(PARTS + "replay_that_differs_from_an_unsealed_retracted_outcome_is_unproven",),
     ),
     Mutant(
         "a replay overrules an answer without a digest",
@@ -87,7 +87,7 @@ MUTANTS = (
         "Verifier.differ_from_record",
         " or contradicts_seal",
         "",
-        tests=(PARTS + "a_retracted_outcome_does_not_yield_to_a_seal_that_has_other_results_than_the_replay",),
+        tests=(PARTS + "replay_that_differs_from_both_a_retracted_outcome_and_its_seal_is_diverged",),
     ),
     Mutant(
         "a rebuilt leader seals its own replay",
@@ -95,7 +95,7 @@ MUTANTS = (
         "Verifier._verify",
         "entry > seals.waived",
         "False",
-        tests=(PARTS + "a_rebuilt_leader_does_not_seal_a_replay_that_differs_from_its_answers",),
+        tests=(PARTS + "rebuilt_leader_is_diverged_if_its_replay_differs_from_its_earlier_answers",),
     ),
     Mutant(
         "a reset deletes the last copy",
@@ -143,7 +143,7 @@ MUTANTS = (
         "Compaction.doubts_finding",
         "self._snapshot_at_finding == self._raft.snapshot_index",
         "False",
-        tests=(REPAIR + "a_finding_that_returns_is_a_failed_snapshot",),
+        tests=(REPAIR + "damage_that_recurs_right_after_a_repair_is_reported_as_snapshot_failed",),
     ),
     Mutant(
         "new damage passes for a mistaken check",

@@ -74,7 +74,7 @@ MUTANTS = (
         "LiveQuorum.is_confirmed",
         "max(probe.began, raft.now - self._timeout_us)",
         "0",
-        tests=(_LIVE + "a_live_voter_stays_while_another_is_dead[0-n2-remove]",),
+        tests=(_LIVE + "removing_or_demoting_a_live_voter_is_refused_while_another_is_dead[0-n2-remove]",),
     ),
     Mutant(
         "a new directory counts for its member",
@@ -85,7 +85,7 @@ MUTANTS = (
         tests=(
             _LIVE + "a_voter_that_waits_on_a_new_volume_counts_as_dead",
             "tests/replica/members/test_member_replacement.py::"
-            "test_a_member_is_removed_once_its_directory_was_silent_for_three_timeouts",
+            "test_renew_removes_a_member_once_its_directory_is_silent_for_three_election_timeouts",
         ),
     ),
     Mutant(

@@ -6,7 +6,7 @@ QUIESCENCE = "replica/leader/quiescence.py"
 DRIVER = "replica/driver.py"
 APPLY = "replica/apply/applier.py"
 TRANSITIONS = "replica/apply/transition_applier.py"
-OWN_CALLER = "tests/replica/requests/test_answers.py::test_a_replica_that_has_diverged_tells_its_own_caller_no_result"
+OWN_CALLER = "tests/replica/requests/test_answers.py::test_diverged_leader_raises_outcome_unknown_to_a_local_caller"
 DIVERGENCE = "_compat/vote.py"
 REPLICA = "replica/little_raft.py"
 
@@ -71,7 +71,7 @@ MUTANTS = (
         "self._reads.keep(caller)",
         "pass",
         tests=(
-            "tests/replica/requests/test_fair_shares.py::test_a_deferred_query_runs_once_for_as_long_as_its_caller_waits_and_writes_go_on",
+            "tests/replica/requests/test_fair_shares.py::test_deferred_query_runs_once_blocks_no_write_and_is_cancelled_on_timeout",
         ),
     ),
     Mutant(
@@ -106,7 +106,7 @@ MUTANTS = (
         "self.installer.written()\n",
         "self.installer.written()\n        if (install := self.installer.loading) is not None:\n            self.applier.load(install.reader)\n            self.execution._end_load(install)\n",
         tests=(
-            "tests/replica/apply/test_apply.py::test_a_snapshot_is_installed_only_once_the_machine_has_finished[python]",
+            "tests/replica/apply/test_apply.py::test_snapshot_is_loaded_only_after_the_machines_current_job_finishes[python]",
         ),
     ),
     Mutant(
@@ -123,7 +123,7 @@ MUTANTS = (
         "kind != APPEND or not self.execution.is_behind()",
         "True",
         tests=(
-            "tests/replica/apply/test_apply.py::test_a_follower_whose_machine_is_behind_takes_no_more_entries_and_stays_a_follower[python]",
+            "tests/replica/apply/test_apply.py::test_follower_beyond_max_unapplied_bytes_pauses_replication_without_an_election[python]",
         ),
     ),
     Mutant(
@@ -132,9 +132,7 @@ MUTANTS = (
         "Proposals.room",
         "if self._is_behind():",
         "if False:",
-        tests=(
-            "tests/replica/apply/test_apply.py::test_beyond_what_a_machine_may_be_behind_proposals_are_refused_at_once",
-        ),
+        tests=("tests/replica/apply/test_apply.py::test_proposals_beyond_max_unapplied_bytes_fail_with_overloaded",),
     ),
     Mutant(
         "who prefers not to lead campaigns as soon as the others",
@@ -169,7 +167,7 @@ MUTANTS = (
         "if first <= index:",
         "if True:",
         tests=(
-            "tests/replica/apply/test_apply.py::test_a_change_of_members_is_answered_when_it_is_over_and_not_when_the_one_before_it_is[python]",
+            "tests/replica/apply/test_apply.py::test_each_queued_membership_change_is_answered_with_its_own_configuration[python]",
         ),
     ),
     Mutant(
@@ -196,7 +194,7 @@ MUTANTS = (
         "return self.coming.stage in (Stage.ACCEPTED, Stage.WRITING)",
         "return False",
         tests=(
-            "tests/replica/snapshots/test_snapshots.py::test_a_snapshot_is_not_loaded_while_a_newer_one_takes_its_place[python]",
+            "tests/replica/snapshots/test_snapshots.py::test_snapshot_is_not_loaded_while_a_newer_one_replaces_it[python]",
         ),
     ),
     Mutant(
@@ -248,7 +246,7 @@ MUTANTS = (
         "snapshot_format.verify(snapshot, map(read, range(snapshot.count)))",
         "iter(())",
         tests=(
-            "tests/replica/snapshots/test_snapshots.py::test_a_snapshot_with_another_digest_is_refused_and_fetched_anew[python]",
+            "tests/replica/snapshots/test_snapshots.py::test_downloaded_snapshot_with_a_wrong_digest_is_refused_and_downloaded_again[python]",
         ),
     ),
     Mutant(
@@ -265,7 +263,7 @@ MUTANTS = (
         "self._replica_status.is_witness is not None",
         "True",
         tests=(
-            "tests/replica/members/test_former_roles.py::test_an_id_returns_in_the_other_role[witness-add-join-snapshot]",
+            "tests/replica/members/test_former_roles.py::test_removed_node_id_can_rejoin_as_a_witness_after_being_a_full_voter_and_vice_versa[witness-add-join-snapshot]",
         ),
     ),
     Mutant(
@@ -274,7 +272,9 @@ MUTANTS = (
         "Compaction.ask",
         "max(applied, self._replay.until)",
         "applied",
-        tests=("tests/client/test_many_groups.py::test_a_survivor_is_backed_up_with_all_that_it_has_applied",),
+        tests=(
+            "tests/client/test_many_groups.py::test_stale_backup_of_a_surviving_node_includes_all_its_applied_entries",
+        ),
     ),
     Mutant(
         "a witness executes",
@@ -353,9 +353,7 @@ MUTANTS = (
         "Digests.judge",
         "known.items() if digest != right]",
         "known.items() if False]",
-        tests=(
-            "tests/replica/apply/test_apply.py::test_the_one_replica_that_has_diverged_is_named_on_it_and_on_the_leader",
-        ),
+        tests=("tests/replica/apply/test_apply.py::test_diverged_replica_is_named_in_the_event_and_in_its_own_status",),
     ),
     Mutant(
         "what a snapshot covers passes for not executed",
@@ -364,7 +362,7 @@ MUTANTS = (
         "OutcomeUnknown(text), UNKNOWN",
         "NotLeader(text), REFUSED_UNAVAILABLE",
         tests=(
-            "tests/replica/requests/test_answers.py::test_what_a_snapshot_covers_ends_as_unknown_as_soon_as_it_is_taken_over",
+            "tests/replica/requests/test_answers.py::test_deposed_leaders_proposals_end_as_unknown_when_it_installs_a_covering_snapshot",
         ),
     ),
     Mutant(
@@ -373,7 +371,9 @@ MUTANTS = (
         "Driver._on_message",
         "counts = self.directory_ids.counts(",
         "self.directory_ids.counts(",
-        tests=("tests/replica/requests/test_answers.py::test_the_rejection_by_another_directory_confirms_no_read",),
+        tests=(
+            "tests/replica/requests/test_answers.py::test_rejection_from_a_member_with_a_new_data_directory_does_not_confirm_a_read",
+        ),
     ),
     Mutant(
         "a diverged replica answers its own callers",
@@ -390,7 +390,7 @@ MUTANTS = (
         "elif not self._replica_status.may_write:",
         "elif not self._replica_status.may_write and isinstance(caller, Future):",
         tests=(
-            "tests/replica/requests/test_answers.py::test_a_client_is_not_told_the_result_of_a_replica_that_has_diverged",
+            "tests/replica/requests/test_answers.py::test_diverged_leader_replies_unknown_to_a_client_instead_of_the_result",
         ),
     ),
     Mutant(
@@ -400,7 +400,7 @@ MUTANTS = (
         "if not self._replica_status.may_answer:",
         "if False:",
         tests=(
-            "tests/replica/requests/test_answers.py::test_what_was_read_of_a_state_is_not_told_once_the_state_is_known_to_be_wrong",
+            "tests/replica/requests/test_answers.py::test_read_in_progress_fails_with_diverged_once_the_state_is_known_to_be_wrong",
         ),
     ),
     Mutant(
@@ -409,7 +409,9 @@ MUTANTS = (
         "Vote._hand_over",
         "if others:",
         "if False:",
-        tests=("tests/replica/apply/test_apply.py::test_a_diverged_replica_serves_nothing_and_the_others_go_on",),
+        tests=(
+            "tests/replica/apply/test_apply.py::test_diverged_replica_rejects_requests_while_the_others_keep_serving",
+        ),
     ),
     Mutant(
         "a diverged replica makes snapshots",
@@ -418,7 +420,7 @@ MUTANTS = (
         "Status.OUTVOTED: May.VOTE",
         "Status.OUTVOTED: May.SAVE | May.VOTE",
         tests=(
-            "tests/replica/apply/test_apply.py::test_a_diverged_replica_makes_no_snapshot_and_serves_again_after_one_of_the_leaders[python]",
+            "tests/replica/apply/test_apply.py::test_diverged_replica_makes_no_snapshot_and_recovers_by_installing_the_leaders[python]",
         ),
     ),
     Mutant(
@@ -459,7 +461,9 @@ MUTANTS = (
         "Reads.expire",
         "late = [read for read in (*self.confirming, *self.waiting, *self.running)",
         "late = [read for read in (*self.confirming, *self.waiting)",
-        tests=("tests/replica/requests/test_answers.py::test_a_read_that_looks_at_the_machine_ends_at_its_deadline",),
+        tests=(
+            "tests/replica/requests/test_answers.py::test_running_and_queued_reads_fail_at_their_deadline_if_the_machine_hangs",
+        ),
     ),
     Mutant(
         "a leader that steps down refuses what it has appended",
@@ -476,7 +480,7 @@ MUTANTS = (
         "OutcomeUnknown(reason)",
         "Overloaded(reason)",
         tests=(
-            "tests/replica/requests/test_answers.py::test_when_a_node_stops_everybody_who_waits_is_told_what_is_known",
+            "tests/replica/requests/test_answers.py::test_node_shutdown_fails_appended_writes_as_unknown_and_refuses_other_requests",
         ),
     ),
     Mutant(
@@ -485,7 +489,9 @@ MUTANTS = (
         "Reads.close",
         "*failed, *self.confirming, *self.waiting, *self.running)",
         "*failed, *self.waiting)",
-        tests=("tests/replica/requests/test_answers.py::test_when_a_node_stops_a_read_that_looks_at_the_machine_ends",),
+        tests=(
+            "tests/replica/requests/test_answers.py::test_node_shutdown_fails_running_and_queued_reads_with_unavailable",
+        ),
     ),
     Mutant(
         "at a stop what is pending has no answer",
@@ -493,7 +499,7 @@ MUTANTS = (
         "Proposals.close",
         "[caller for _, _, caller in self.pending.values()]",
         "[]",
-        tests=("tests/replica/apply/test_apply.py::test_a_closed_replica_takes_no_result_any_more",),
+        tests=("tests/replica/apply/test_apply.py::test_closing_a_replica_during_a_job_ends_its_pending_proposal",),
     ),
     Mutant(
         "a leader that hands over takes more transitions",
@@ -519,7 +525,9 @@ MUTANTS = (
         "Driver._on_reply",
         "if nonce == self.nonce:",
         "if True:",
-        tests=("tests/replica/requests/test_answers.py::test_an_answer_to_an_earlier_life_of_a_node_is_not_taken",),
+        tests=(
+            "tests/replica/requests/test_answers.py::test_reply_addressed_to_another_incarnation_of_the_node_is_ignored",
+        ),
     ),
     Mutant(
         "what waits for a successor is unbounded",
@@ -527,7 +535,9 @@ MUTANTS = (
         "Requests._hold_or_redirect",
         "if self._leadership.is_moving() and len(self.held) < self._settings.max_pending:",
         "if self._leadership.is_moving():",
-        tests=("tests/replica/requests/test_answers.py::test_what_waits_for_a_successor_is_bounded",),
+        tests=(
+            "tests/replica/requests/test_answers.py::test_requests_held_during_a_leadership_transfer_are_limited_by_max_pending",
+        ),
     ),
     Mutant(
         "what waits for a successor waits until this node leads",
@@ -536,7 +546,9 @@ MUTANTS = (
         "if self.held and not self._leadership.is_moving():",
         "if self.held and self._raft.role == 3:",
         # No seeds: with this bug a node takes a turn every microsecond, so that a simulation hardly advances.
-        tests=("tests/replica/requests/test_answers.py::test_what_waits_for_a_successor_is_redirected_to_it",),
+        tests=(
+            "tests/replica/requests/test_answers.py::test_requests_held_during_a_leadership_transfer_are_redirected_to_the_successor",
+        ),
     ),
     Mutant(
         "who asks again for a change is answered before it is committed",
@@ -545,7 +557,7 @@ MUTANTS = (
         "elif raft.commit < raft.configuration_index:",
         "elif False:",
         tests=(
-            "tests/replica/apply/test_apply.py::test_who_asks_again_for_a_change_that_is_not_committed_waits_for_it",
+            "tests/replica/apply/test_apply.py::test_repeated_request_for_an_uncommitted_membership_change_waits_for_the_commit",
         ),
     ),
     Mutant(
@@ -571,7 +583,7 @@ MUTANTS = (
         "if error is None:",
         "if True:",
         tests=(
-            "tests/replica/requests/test_answers.py::test_when_a_node_stops_everybody_who_waits_is_told_what_is_known",
+            "tests/replica/requests/test_answers.py::test_node_shutdown_fails_appended_writes_as_unknown_and_refuses_other_requests",
         ),
     ),
     Mutant(
@@ -595,7 +607,9 @@ MUTANTS = (
         "Requests._answer",
         "len(transition) > limit",
         "False",
-        tests=("tests/replica/requests/test_answers.py::test_what_clients_ask_counts_against_the_bounds_of_a_leader",),
+        tests=(
+            "tests/replica/requests/test_answers.py::test_leader_enforces_max_pending_and_max_transition_bytes_on_client_requests",
+        ),
     ),
     Mutant(
         "a diverged replica answers as usual",
@@ -612,7 +626,7 @@ MUTANTS = (
         "if replica not in self._diverged or self._diverged[replica].index >= index:",
         "if True:",
         tests=(
-            "tests/replica/apply/test_apply.py::test_a_replica_that_comes_back_with_the_right_state_is_no_problem_any_more",
+            "tests/replica/apply/test_apply.py::test_divergence_problem_clears_after_the_replica_restarts_with_the_correct_state",
         ),
     ),
     Mutant(
@@ -622,7 +636,7 @@ MUTANTS = (
         "if was_cleared and replica != raft.id and digest is not None:",
         "if False:",
         tests=(
-            "tests/replica/apply/test_apply.py::test_who_was_named_by_a_leader_that_had_diverged_itself_serves_again[python]",
+            "tests/replica/apply/test_apply.py::test_replica_wrongly_blamed_by_a_diverged_leader_serves_again[python]",
         ),
     ),
     Mutant(
@@ -632,7 +646,7 @@ MUTANTS = (
         "self._replica_status.change(status, False)",
         "pass",
         tests=(
-            "tests/replica/apply/test_apply.py::test_a_diverged_replica_makes_no_snapshot_and_serves_again_after_one_of_the_leaders[python]",
+            "tests/replica/apply/test_apply.py::test_diverged_replica_makes_no_snapshot_and_recovers_by_installing_the_leaders[python]",
         ),
     ),
     Mutant(
@@ -642,7 +656,7 @@ MUTANTS = (
         "self._divergences.known.pop(self._raft.id, None)",
         "pass",
         tests=(
-            "tests/replica/apply/test_apply.py::test_a_diverged_replica_makes_no_snapshot_and_serves_again_after_one_of_the_leaders[python]",
+            "tests/replica/apply/test_apply.py::test_diverged_replica_makes_no_snapshot_and_recovers_by_installing_the_leaders[python]",
         ),
     ),
     Mutant(
@@ -652,7 +666,7 @@ MUTANTS = (
         "self._proposals.cover(index)",
         "pass",
         tests=(
-            "tests/replica/requests/test_answers.py::test_what_a_snapshot_covers_ends_as_unknown_as_soon_as_it_is_taken_over",
+            "tests/replica/requests/test_answers.py::test_deposed_leaders_proposals_end_as_unknown_when_it_installs_a_covering_snapshot",
         ),
     ),
     Mutant(
@@ -662,7 +676,7 @@ MUTANTS = (
         "if held is None or",
         "if True or",
         tests=(
-            "tests/replica/snapshots/test_snapshots.py::test_a_snapshot_stays_while_it_is_fetched_and_so_does_the_log_after_it",
+            "tests/replica/snapshots/test_snapshots.py::test_leader_keeps_a_snapshot_and_the_following_log_while_it_is_being_downloaded",
         ),
     ),
     Mutant(
@@ -672,7 +686,7 @@ MUTANTS = (
         "for read in reads:",
         "for read in ():",
         tests=(
-            "tests/replica/requests/test_answers.py::test_a_leader_that_steps_down_says_of_what_it_appended_that_it_is_unknown",
+            "tests/replica/requests/test_answers.py::test_leader_that_steps_down_replies_unknown_for_appended_client_requests",
         ),
     ),
     Mutant(
@@ -682,7 +696,7 @@ MUTANTS = (
         "if first <= index:",
         "if first == index:",
         tests=(
-            "tests/replica/apply/test_apply.py::test_a_change_of_members_is_answered_when_it_is_over_and_not_when_the_one_before_it_is",
+            "tests/replica/apply/test_apply.py::test_each_queued_membership_change_is_answered_with_its_own_configuration",
         ),
     ),
     Mutant(
@@ -691,7 +705,7 @@ MUTANTS = (
         "TransitionApplier._record_result",
         "code = result[0]",
         "code = OK",
-        tests=("tests/replica/apply/test_apply.py::test_who_repeats_what_failed_is_told_the_same_failure",),
+        tests=("tests/replica/apply/test_apply.py::test_retry_of_a_failed_transition_gets_the_same_failure",),
     ),
     Mutant(
         "what a machine has on its disk passes for a result",
@@ -700,7 +714,7 @@ MUTANTS = (
         'known or (UNKNOWN, b"")',
         'known or (OK, b"\\xc0")',  # An encoded None.
         tests=(
-            "tests/replica/snapshots/test_snapshots.py::test_what_a_machine_on_disk_has_is_executed_for_good_and_its_table_of_sessions_can_be_read",
+            "tests/replica/snapshots/test_snapshots.py::test_requests_already_applied_on_disk_are_recorded_in_the_session_table_as_unknown",
         ),
     ),
     Mutant(
@@ -710,7 +724,7 @@ MUTANTS = (
         'self.sessions.record(session, sequence, UNKNOWN, b"")',
         "pass",
         tests=(
-            "tests/replica/snapshots/test_snapshots.py::test_what_a_machine_on_disk_has_is_executed_for_good_and_its_table_of_sessions_can_be_read",
+            "tests/replica/snapshots/test_snapshots.py::test_requests_already_applied_on_disk_are_recorded_in_the_session_table_as_unknown",
         ),
     ),
     Mutant(
@@ -720,7 +734,7 @@ MUTANTS = (
         "self._set_applied_index(index)",
         "pass",
         tests=(
-            "tests/replica/snapshots/test_snapshots.py::test_a_machine_on_disk_that_is_far_behind_is_given_a_snapshot_and_told_its_index",
+            "tests/replica/snapshots/test_snapshots.py::test_lagging_on_disk_machine_gets_a_snapshot_and_its_index_via_set_applied_index",
         ),
     ),
     Mutant(
@@ -730,7 +744,7 @@ MUTANTS = (
         "self._set_applied_index(self.applied)",
         "self._set_applied_index(self.applied + 1)",
         tests=(
-            "tests/replica/snapshots/test_snapshots.py::test_a_machine_on_disk_is_given_only_what_it_does_not_have",
+            "tests/replica/snapshots/test_snapshots.py::test_restarted_on_disk_machine_is_given_only_the_entries_that_it_lacks",
         ),
     ),
     Mutant(
@@ -740,7 +754,7 @@ MUTANTS = (
         "return self.applied < self.on_disk",
         "return False",
         tests=(
-            "tests/replica/snapshots/test_snapshots.py::test_a_state_that_is_ahead_of_the_entries_is_neither_saved_nor_compared",
+            "tests/replica/snapshots/test_snapshots.py::test_on_disk_state_ahead_of_the_replay_is_neither_snapshotted_nor_compared",
         ),
     ),
     Mutant(
@@ -749,7 +763,9 @@ MUTANTS = (
         "Applier._begin_run",
         "end = min(end, start + interval - self.applied % interval)",
         "pass",
-        tests=("tests/replica/apply/test_apply.py::test_digests_are_taken_at_the_same_indexes_however_entries_come",),
+        tests=(
+            "tests/replica/apply/test_apply.py::test_digests_are_taken_at_the_same_indexes_for_any_batch_boundaries",
+        ),
     ),
     Mutant(
         "a machine is asked for a digest while its state is ahead",
@@ -758,7 +774,7 @@ MUTANTS = (
         "if self.applied < self.on_disk:",
         "if False:",
         tests=(
-            "tests/replica/snapshots/test_snapshots.py::test_a_state_that_is_ahead_of_the_entries_is_neither_saved_nor_compared",
+            "tests/replica/snapshots/test_snapshots.py::test_on_disk_state_ahead_of_the_replay_is_neither_snapshotted_nor_compared",
         ),
     ),
     Mutant(
@@ -767,9 +783,7 @@ MUTANTS = (
         "Digests.judge",
         "if 2 * count <= len(voters):",
         "if 2 * count < len(voters):",
-        tests=(
-            "tests/replica/apply/test_apply.py::test_half_of_the_voters_are_no_majority_then_the_leaders_state_is_right",
-        ),
+        tests=("tests/replica/apply/test_apply.py::test_leaders_digest_wins_a_tied_vote",),
     ),
     Mutant(
         "digests pile up",
@@ -777,7 +791,7 @@ MUTANTS = (
         "Digests.add",
         "while len(self._known) > KEPT:",
         "while False:",
-        tests=("tests/replica/apply/test_apply.py::test_digests_of_few_indexes_are_remembered",),
+        tests=("tests/replica/apply/test_apply.py::test_digests_are_kept_only_for_the_latest_indexes",),
     ),
     Mutant(
         "silent voters are waited for for ever",
@@ -785,7 +799,9 @@ MUTANTS = (
         "Digests.judge",
         " and index > self._waited",
         "",
-        tests=("tests/replica/apply/test_apply.py::test_with_two_voters_the_leaders_state_is_right",),
+        tests=(
+            "tests/replica/apply/test_apply.py::test_leaders_digest_wins_against_one_follower_if_the_third_voter_stays_silent",
+        ),
     ),
     Mutant(
         "who has the first digest is right",
@@ -793,9 +809,7 @@ MUTANTS = (
         "Digests.judge",
         "right = known[self._id]",
         "pass",
-        tests=(
-            "tests/replica/apply/test_apply.py::test_half_of_the_voters_are_no_majority_then_the_leaders_state_is_right",
-        ),
+        tests=("tests/replica/apply/test_apply.py::test_leaders_digest_wins_a_tied_vote",),
     ),
     Mutant(
         "the second write of a turn is not made",
@@ -838,7 +852,7 @@ MUTANTS = (
         "repair=Repair(raft.repairing, raft.repair_term) if raft.repairing else None,",
         "repair=None,",
         faults=("rotten_follower", "crash"),
-        tests=("tests/replica/test_repair.py::test_the_disk_remembers_a_repair_that_is_not_over[python]",),
+        tests=("tests/replica/test_repair.py::test_unfinished_log_repair_is_remembered_across_a_restart[python]",),
     ),
     Mutant(
         "a machine is told of what it was handed within the turn",
@@ -855,7 +869,7 @@ MUTANTS = (
         "min(took, cpu - self._cpu - earlier_us)",
         "took",
         tests=(
-            "tests/replica/apply/test_apply.py::test_a_machine_is_slow_by_the_cpu_time_of_its_thread_and_not_by_the_clock",
+            "tests/replica/apply/test_apply.py::test_machine_is_judged_slow_by_its_thread_cpu_time_not_by_wall_time",
         ),
     ),
     Mutant(
@@ -865,7 +879,7 @@ MUTANTS = (
         "self._waited_us = idle",
         "pass",
         tests=(
-            "tests/replica/apply/test_apply.py::test_a_machine_that_waits_is_slow_once_it_holds_up_the_loop_or_does_so_again_and_again",
+            "tests/replica/apply/test_apply.py::test_blocking_machine_moves_to_a_thread_after_one_long_wait_or_many_short_waits",
         ),
     ),
     Mutant(
@@ -875,7 +889,7 @@ MUTANTS = (
         " - (held_up_us - self._held_up_us)",
         "",
         tests=(
-            "tests/replica/apply/test_apply.py::test_a_machine_is_slow_by_the_cpu_time_of_its_thread_and_not_by_the_clock",
+            "tests/replica/apply/test_apply.py::test_machine_is_judged_slow_by_its_thread_cpu_time_not_by_wall_time",
         ),
     ),
     Mutant(

@@ -190,7 +190,7 @@ MUTANTS = (
         "except MalformedMessage as error:",
         "except KeyError as error:",
         tests=(
-            "tests/replica/apply/test_apply.py::test_an_entry_that_cannot_be_decoded_stops_no_replica_also_not_at_a_restart",
+            "tests/replica/apply/test_apply.py::test_undecodable_entry_stops_no_replica_even_when_replayed_after_a_restart",
         ),
     ),
     Mutant(

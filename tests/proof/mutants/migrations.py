@@ -64,7 +64,7 @@ MUTANTS = (
         "self._confirmed_index",
         tests=(
             "tests/replica/agreement/test_pending_migration.py"
-            "::test_a_rollout_may_go_on_while_an_inherited_call_waits_for_the_migration",
+            "::test_node_becomes_ready_while_an_inherited_call_waits_for_the_migration",
         ),
     ),
     Mutant(

@@ -24,20 +24,20 @@ MUTANTS = (
             DISK + "changed_keys_log_is_bounded_and_doubtful_returns_none_beyond_its_range": (
                 ("has a forgotten base", "classes/store/changes.py", "Changes.since", "return None", "return found"),
             ),
-            GROUP + "a_committed_row_that_the_donor_has_not_changed_needs_the_whole_state": (
+            GROUP + "full_snapshot_is_copied_if_a_checkpointed_row_differs_outside_the_patch": (
                 ("trusts doubtful rows", PATCHES, "Patches.fits", "changes.includes(own)", "True"),
             ),
-            GROUP + "a_difference_with_equal_code_needs_the_whole_state": (
+            GROUP + "full_snapshot_is_copied_if_a_replica_diverges_with_identical_code": (
                 ("follows equal code", HEALING, "Resync._find_base", "verifier.distrust_until", "False"),
             ),
-            GROUP + "a_patched_state_is_a_checkpoint_at_once": (
+            GROUP + "patched_state_is_checkpointed_immediately": (
                 ("is not saved", HEALING, "Resync.save", "self._compaction.want_checkpoint()", "pass"),
                 ("is not recorded", HEALING, "Resync.save", "index > self._record.last", "False"),
             ),
-            GROUP + "no_patch_passes_a_skipped_entry": (
+            GROUP + "full_snapshot_is_copied_if_the_patch_would_span_a_skipped_entry": (
                 ("passes a skip", DONOR, "has_skip", "verdict == SKIP", "False"),
             ),
-            GROUP + "a_patch_is_bounded": (
+            GROUP + "full_snapshot_is_copied_if_the_patch_would_exceed_its_size_limit": (
                 ("has no bound", DONOR, "PatchSource._end_step", "patch.making.taken", "0"),
             ),
         }.items()

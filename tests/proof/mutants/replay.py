@@ -4,7 +4,7 @@ from mutants.mutant import Mutant
 
 _REPLAY = "tests/replica/apply/test_replay.py::test_"
 _SKIPS = "tests/replica/test_skips.py::test_"
-DIFFERS = (_REPLAY + "a_replay_that_differs_stops_before_it_is_served_or_saved",)
+DIFFERS = (_REPLAY + "replay_with_different_outcomes_stops_the_replica_before_any_read_or_snapshot",)
 
 MUTANTS = (
     Mutant(
@@ -37,7 +37,7 @@ MUTANTS = (
         "Outcomes._load",
         "writer_boot == self._file.boot_of_host()",
         "True",
-        tests=(_REPLAY + "a_record_that_may_be_behind_makes_stale_reads_wait_for_a_leader",),
+        tests=(_REPLAY + "outcome_record_truncated_by_a_power_loss_makes_stale_reads_need_a_leader",),
     ),
     Mutant(
         "entry skipped without all members",

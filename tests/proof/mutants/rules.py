@@ -558,7 +558,7 @@ MUTANTS = (
         "",
         faults=("rotten_follower", "crash"),
         tests=(
-            "tests/replica/test_repair.py::test_a_damaged_follower_and_an_empty_node_elect_nobody_without_what_was_acknowledged[python]",
+            "tests/replica/test_repair.py::test_damaged_follower_and_lagging_node_elect_no_leader_that_lacks_acknowledged_entries[python]",
         ),
     ),
     Mutant(
@@ -568,7 +568,9 @@ MUTANTS = (
         "(self.repair_term, self.repairing)",
         "(self.repair_term, 0)",
         faults=("rotten_follower", "crash"),
-        tests=("tests/replica/test_repair.py::test_two_damaged_logs_elect_no_shorter_one[python]",),
+        tests=(
+            "tests/replica/test_repair.py::test_no_leader_is_elected_if_both_copies_of_acknowledged_entries_are_damaged[python]",
+        ),
     ),
     Mutant(
         "a replica that repairs its log elects a longer log of an older term",

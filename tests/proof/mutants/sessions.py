@@ -57,7 +57,7 @@ MUTANTS = (
         "Requester._on_session_expired",
         "if call.session is self._session:\n            self._session = None",
         "if call.session is self._session:",
-        tests=("tests/client/test_requester.py::test_writes_of_an_evicted_session_move_to_a_new_one_in_their_order",),
+        tests=("tests/client/test_requester.py::test_writes_of_an_evicted_session_move_to_a_new_session_in_order",),
     ),
     Mutant(
         "what an ended session may have executed passes for not executed",
@@ -66,7 +66,7 @@ MUTANTS = (
         "if call.unsettled():",
         "if False:",
         tests=(
-            "tests/client/test_requester.py::test_a_session_that_expired_behind_an_unsettled_attempt_is_outcome_unknown",
+            "tests/client/test_requester.py::test_session_expiry_after_an_unanswered_attempt_raises_outcome_unknown",
         ),
     ),
     Mutant(
@@ -170,7 +170,7 @@ MUTANTS = (
         "if executed or self._name is None:",
         "if True:",
         tests=(
-            "tests/client/test_requester.py::test_a_named_watermark_never_passes_what_the_caller_may_come_back_with",
+            "tests/client/test_requester.py::test_named_session_watermark_never_passes_a_sequence_that_the_caller_may_retry",
         ),
     ),
     Mutant(
@@ -179,7 +179,7 @@ MUTANTS = (
         "Requester._finish",
         "self._counters.pop(counter, None)",
         "pass",
-        tests=("tests/client/test_requester.py::test_a_call_that_has_ended_leaves_no_counter",),
+        tests=("tests/client/test_requester.py::test_finished_call_leaves_no_attempt_counter_behind",),
     ),
     Mutant(
         "bytes of calls that ended count on",
@@ -188,7 +188,7 @@ MUTANTS = (
         "self._bytes -= call.size",
         "pass",
         tests=(
-            "tests/client/test_requester.py::test_too_many_calls_too_many_bytes_and_too_large_ones_are_refused_at_once",
+            "tests/client/test_requester.py::test_calls_over_the_count_byte_or_size_limit_are_rejected_immediately",
         ),
     ),
     Mutant(
@@ -205,7 +205,9 @@ MUTANTS = (
         "Requester._finish",
         "self._reads_sent -= 1",
         "pass",
-        tests=("tests/client/test_requester.py::test_every_call_ends_once_and_truthfully_whatever_the_network_does",),
+        tests=(
+            "tests/client/test_requester.py::test_every_call_resolves_once_with_a_correct_outcome_under_random_faults",
+        ),
     ),
     Mutant(
         "an attempt that is never settled passes for refused",
@@ -214,7 +216,7 @@ MUTANTS = (
         "call.unsettled()",
         "call.open",
         tests=(
-            "tests/client/test_requester.py::test_a_refusal_is_certain_only_if_no_later_process_of_that_id_can_take_the_request",
+            "tests/client/test_requester.py::test_refused_write_is_outcome_unknown_if_a_restarted_node_could_still_receive_it",
         ),
     ),
     Mutant(
@@ -223,7 +225,7 @@ MUTANTS = (
         "Requester._attempt",
         "call.tainted = True",
         "pass",
-        tests=("tests/client/test_requester.py::test_a_call_without_a_deadline_keeps_few_counters",),
+        tests=("tests/client/test_requester.py::test_call_without_a_deadline_tracks_a_bounded_number_of_attempts",),
     ),
     Mutant(
         "a refusal by whatever process has the id is certain",
@@ -232,7 +234,7 @@ MUTANTS = (
         "call.tainted = call.tainted or call.blind",
         "pass",
         tests=(
-            "tests/client/test_requester.py::test_a_refusal_is_certain_only_if_no_later_process_of_that_id_can_take_the_request",
+            "tests/client/test_requester.py::test_refused_write_is_outcome_unknown_if_a_restarted_node_could_still_receive_it",
         ),
     ),
     Mutant(
@@ -242,7 +244,7 @@ MUTANTS = (
         "call.tainted = True",
         "pass",
         tests=(
-            "tests/client/test_requester.py::test_once_an_attempt_is_unsettled_every_later_failure_is_outcome_unknown",
+            "tests/client/test_requester.py::test_refusals_after_an_attempt_with_an_unknown_result_raise_outcome_unknown",
         ),
     ),
     Mutant(
@@ -252,7 +254,7 @@ MUTANTS = (
         "min(session.below, call.sequence)",
         "session.below",
         tests=(
-            "tests/client/test_requester.py::test_a_named_watermark_never_passes_what_the_caller_may_come_back_with",
+            "tests/client/test_requester.py::test_named_session_watermark_never_passes_a_sequence_that_the_caller_may_retry",
         ),
     ),
     Mutant(
@@ -262,7 +264,7 @@ MUTANTS = (
         "min(session.below, call.sequence)",
         "call.sequence",
         tests=(
-            "tests/client/test_requester.py::test_the_first_write_opens_a_session_and_all_of_them_use_it_in_the_order_of_the_calls",
+            "tests/client/test_requester.py::test_first_write_opens_a_session_and_writes_get_sequences_in_call_order",
         ),
     ),
     Mutant(
@@ -280,7 +282,7 @@ MUTANTS = (
         "if call.kind == _OPEN and not self._writes:",
         "if False:",
         tests=(
-            "tests/client/test_requester.py::test_a_write_that_waits_for_its_session_ends_with_what_the_opening_met",
+            "tests/client/test_requester.py::test_write_waiting_for_a_session_fails_with_the_error_of_the_open_request",
         ),
     ),
     Mutant(
@@ -289,7 +291,9 @@ MUTANTS = (
         "Requester.close",
         "self._closed = reason",
         "pass",
-        tests=("tests/client/test_requester.py::test_closing_ends_everything_truthfully_and_what_comes_later_too",),
+        tests=(
+            "tests/client/test_requester.py::test_close_fails_sent_writes_with_outcome_unknown_and_other_calls_with_unavailable",
+        ),
     ),
     Mutant(
         "calls under way have no bound in bytes",
@@ -298,7 +302,7 @@ MUTANTS = (
         "elif self._bytes and self._bytes + size > self._settings.max_uncommitted_bytes:",
         "elif False:",
         tests=(
-            "tests/client/test_requester.py::test_too_many_calls_too_many_bytes_and_too_large_ones_are_refused_at_once",
+            "tests/client/test_requester.py::test_calls_over_the_count_byte_or_size_limit_are_rejected_immediately",
         ),
     ),
     Mutant(
@@ -307,7 +311,9 @@ MUTANTS = (
         "Requester._gathers_until",
         "first.sent_us + GATHER_US if",
         "NEVER if",
-        tests=("tests/client/test_requester.py::test_calls_wait_for_others_while_more_are_under_way_but_not_for_long",),
+        tests=(
+            "tests/client/test_requester.py::test_writes_are_held_briefly_for_batching_while_more_writes_are_in_flight",
+        ),
     ),
     Mutant(
         "a watermark rises by one at a time",
@@ -316,7 +322,7 @@ MUTANTS = (
         "while self.below in self.finished:",
         "if self.below in self.finished:",
         tests=(
-            "tests/client/test_requester.py::test_the_first_write_opens_a_session_and_all_of_them_use_it_in_the_order_of_the_calls",
+            "tests/client/test_requester.py::test_first_write_opens_a_session_and_writes_get_sequences_in_call_order",
         ),
     ),
     Mutant(
@@ -333,7 +339,9 @@ MUTANTS = (
         "Requester.on_reply",
         "del self._counters[counter]",
         "pass",
-        tests=("tests/client/test_requester.py::test_every_call_ends_once_and_truthfully_whatever_the_network_does",),
+        tests=(
+            "tests/client/test_requester.py::test_every_call_resolves_once_with_a_correct_outcome_under_random_faults",
+        ),
     ),
     Mutant(
         "what a later request frees makes room for an earlier result",
@@ -362,9 +370,7 @@ MUTANTS = (
         "Requester._on_due",
         "self._silent[call.target] = self.now",
         "pass",
-        tests=(
-            "tests/client/test_requester.py::test_a_hint_at_a_node_that_has_just_been_silent_is_not_followed_for_a_while",
-        ),
+        tests=("tests/client/test_requester.py::test_leader_hint_to_a_recently_silent_node_is_ignored_for_a_while",),
     ),
     Mutant(
         "a request is retried while its answer arrives",
@@ -388,7 +394,7 @@ MUTANTS = (
         "Requester._leave_session",
         "call.sequence = 0",
         "pass",
-        tests=("tests/client/test_requester.py::test_writes_of_an_evicted_session_move_to_a_new_one_in_their_order",),
+        tests=("tests/client/test_requester.py::test_writes_of_an_evicted_session_move_to_a_new_session_in_order",),
     ),
     Mutant(
         "moved writes lose their order",
@@ -396,7 +402,7 @@ MUTANTS = (
         "Requester._leave_session",
         "insort(self._writes, call, key=_number_of_call)",
         "self._writes.append(call)",
-        tests=("tests/client/test_requester.py::test_writes_of_an_evicted_session_move_to_a_new_one_in_their_order",),
+        tests=("tests/client/test_requester.py::test_writes_of_an_evicted_session_move_to_a_new_session_in_order",),
     ),
     Mutant(
         "a moved write holds two places in the window",
@@ -404,7 +410,7 @@ MUTANTS = (
         "Requester._leave_session",
         "self._writes_sent -= 1",
         "pass",
-        tests=("tests/client/test_requester.py::test_writes_of_an_evicted_session_move_to_a_new_one_in_their_order",),
+        tests=("tests/client/test_requester.py::test_writes_of_an_evicted_session_move_to_a_new_session_in_order",),
     ),
     Mutant(
         "a write that two processes may have taken is moved",
@@ -430,6 +436,6 @@ MUTANTS = (
         "ClientLoop._look",
         "if cluster_id and found.cluster_id != cluster_id:",
         "if False:",
-        tests=("tests/client/test_client.py::test_a_session_id_from_before_a_recovery_is_never_sent_again",),
+        tests=("tests/client/test_client.py::test_client_does_not_reuse_its_session_id_after_a_cluster_recovery",),
     ),
 )

@@ -50,7 +50,7 @@ MUTANTS = (
         "if download is not None and not self.is_stalled(now):",
         "if False:",
         tests=(
-            "tests/replica/snapshots/test_snapshots.py::test_a_fetch_ends_though_newer_snapshots_are_offered_all_the_time",
+            "tests/replica/snapshots/test_snapshots.py::test_slow_download_is_not_restarted_by_offers_of_newer_snapshots",
         ),
     ),
     Mutant(
@@ -60,7 +60,7 @@ MUTANTS = (
         "self.discard(self.making.slot, self.making.count)",
         "pass",
         tests=(
-            "tests/replica/snapshots/test_snapshots.py::test_a_snapshot_in_the_making_that_is_overtaken_leaves_nothing_on_the_disk",
+            "tests/replica/snapshots/test_snapshots.py::test_unfinished_snapshot_superseded_by_a_download_leaves_no_pieces_on_disk",
         ),
     ),
     Mutant(
@@ -70,7 +70,7 @@ MUTANTS = (
         "self._store.discard(coming.snapshot.slot, count)",
         "pass",
         tests=(
-            "tests/replica/snapshots/test_snapshots.py::test_a_snapshot_with_another_digest_is_refused_and_fetched_anew",
+            "tests/replica/snapshots/test_snapshots.py::test_downloaded_snapshot_with_a_wrong_digest_is_refused_and_downloaded_again",
         ),
     ),
     Mutant(
@@ -80,7 +80,7 @@ MUTANTS = (
         "download.turn_to(source)",
         "pass",
         tests=(
-            "tests/replica/snapshots/test_snapshots.py::test_a_fetch_turns_to_the_new_leader_when_the_old_one_is_dead",
+            "tests/replica/snapshots/test_snapshots.py::test_download_switches_to_the_new_leader_when_the_old_leader_is_dead",
         ),
     ),
     Mutant(
@@ -89,7 +89,7 @@ MUTANTS = (
         "Snapshots.adopt",
         "self.discard(obsolete.slot, obsolete.count)",
         "pass",
-        tests=("tests/replica/snapshots/test_snapshots.py::test_what_is_overtaken_leaves_nothing_on_any_disk",),
+        tests=("tests/replica/snapshots/test_snapshots.py::test_superseded_snapshots_leave_no_pieces_on_any_disk",),
     ),
     Mutant(
         "pieces of a snapshot that was fetched stay",
@@ -98,7 +98,7 @@ MUTANTS = (
         "self.discard(self._previous.slot, self._previous.count)",
         "pass",
         tests=(
-            "tests/replica/snapshots/test_snapshots.py::test_a_snapshot_stays_while_it_is_fetched_and_so_does_the_log_after_it",
+            "tests/replica/snapshots/test_snapshots.py::test_leader_keeps_a_snapshot_and_the_following_log_while_it_is_being_downloaded",
         ),
     ),
     Mutant(
@@ -116,7 +116,7 @@ MUTANTS = (
         "in self._durable()",
         "in self._durable()[:1]",
         tests=(
-            "tests/replica/snapshots/test_snapshots.py::test_a_fetch_ends_though_newer_snapshots_are_offered_all_the_time",
+            "tests/replica/snapshots/test_snapshots.py::test_slow_download_is_not_restarted_by_offers_of_newer_snapshots",
         ),
     ),
     Mutant(
@@ -126,7 +126,7 @@ MUTANTS = (
         "self._record_request(snapshot.slot, source, now)",
         "pass",
         tests=(
-            "tests/replica/snapshots/test_snapshots.py::test_a_fetch_ends_though_newer_snapshots_are_offered_all_the_time",
+            "tests/replica/snapshots/test_snapshots.py::test_slow_download_is_not_restarted_by_offers_of_newer_snapshots",
         ),
     ),
     Mutant(
@@ -135,7 +135,9 @@ MUTANTS = (
         "Installer._begin_download",
         "self._end_download_if_complete(self.coming)",
         "pass",
-        tests=("tests/replica/snapshots/test_snapshots.py::test_a_fetch_that_a_restart_finds_complete_is_taken_over",),
+        tests=(
+            "tests/replica/snapshots/test_snapshots.py::test_download_completed_just_before_a_crash_is_installed_after_the_restart",
+        ),
     ),
     Mutant(
         "what a restart finds left over stays",
@@ -144,7 +146,7 @@ MUTANTS = (
         "deque(stored.leftovers)",
         "deque()",
         tests=(
-            "tests/replica/snapshots/test_snapshots.py::test_what_a_restart_finds_of_a_snapshot_in_the_making_goes_and_harms_no_other",
+            "tests/replica/snapshots/test_snapshots.py::test_restart_deletes_an_unfinished_snapshots_pieces_without_harming_the_next_snapshot",
         ),
     ),
     Mutant(
@@ -154,7 +156,7 @@ MUTANTS = (
         "slots = [leftover.slot for leftover in stored.leftovers]",
         "slots = []",
         tests=(
-            "tests/replica/snapshots/test_snapshots.py::test_what_a_restart_finds_of_a_snapshot_in_the_making_goes_and_harms_no_other",
+            "tests/replica/snapshots/test_snapshots.py::test_restart_deletes_an_unfinished_snapshots_pieces_without_harming_the_next_snapshot",
         ),
     ),
     Mutant(
@@ -163,7 +165,7 @@ MUTANTS = (
         "Reader.stream",
         "skip = max(0, skip - len(piece))",
         "skip = 0",
-        tests=("tests/replica/snapshots/test_snapshots.py::test_a_snapshot_is_read_as_it_was_made_however_it_was_cut",),
+        tests=("tests/replica/snapshots/test_snapshots.py::test_snapshot_reads_back_unchanged_for_any_piece_size",),
     ),
     Mutant(
         "who turned to another source asks nothing",
@@ -172,7 +174,7 @@ MUTANTS = (
         "self.gone = False",
         "pass",
         tests=(
-            "tests/replica/snapshots/test_snapshots.py::test_who_turns_to_another_source_asks_it_though_the_first_one_has_nothing_more",
+            "tests/replica/snapshots/test_snapshots.py::test_download_asks_the_new_source_after_the_first_no_longer_has_the_snapshot",
         ),
     ),
     Mutant(
@@ -182,7 +184,7 @@ MUTANTS = (
         "return self._previous is None or not self._is_fetched(self._previous, now)",
         "return True",
         tests=(
-            "tests/replica/snapshots/test_snapshots.py::test_no_snapshot_is_made_while_the_one_before_and_the_current_one_are_fetched",
+            "tests/replica/snapshots/test_snapshots.py::test_no_snapshot_is_made_while_the_previous_and_current_ones_are_both_being_downloaded",
         ),
     ),
     Mutant(
@@ -192,7 +194,7 @@ MUTANTS = (
         "self.heard_us = now",
         "pass",
         tests=(
-            "tests/replica/snapshots/test_snapshots.py::test_a_fetch_ends_though_newer_snapshots_are_offered_all_the_time",
+            "tests/replica/snapshots/test_snapshots.py::test_slow_download_is_not_restarted_by_offers_of_newer_snapshots",
         ),
     ),
     Mutant(
@@ -202,7 +204,7 @@ MUTANTS = (
         "self._store.abandon_making()",
         "pass",
         tests=(
-            "tests/replica/snapshots/test_snapshots.py::test_a_snapshot_in_the_making_that_is_overtaken_leaves_nothing_on_the_disk",
+            "tests/replica/snapshots/test_snapshots.py::test_unfinished_snapshot_superseded_by_a_download_leaves_no_pieces_on_disk",
         ),
     ),
     Mutant(
@@ -211,7 +213,9 @@ MUTANTS = (
         "verify",
         "(size, hasher.digest()) != (snapshot.size, snapshot.digest)",
         "size != snapshot.size",
-        tests=("tests/replica/snapshots/test_snapshots.py::test_other_bytes_have_another_digest",),
+        tests=(
+            "tests/replica/snapshots/test_snapshots.py::test_verify_detects_corrupted_missing_repeated_or_swapped_pieces",
+        ),
     ),
     Mutant(
         "a piece is requested again while it arrives",

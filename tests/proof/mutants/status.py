@@ -3,7 +3,7 @@
 from mutants.mutant import Mutant
 
 _TEST = "tests/client/test_status_conflicts.py::test_"
-_LOGS = (_TEST + "two_logs_are_a_conflict_and_a_deposed_leader_is_none",)
+_LOGS = (_TEST + "split_group_is_a_conflict_but_a_deposed_leader_is_not",)
 _CONFLICTS = "client/status_conflicts.py"
 
 MUTANTS = (
@@ -15,6 +15,6 @@ MUTANTS = (
         "Survey.contenders",
         'node["role"]',
         "True",
-        tests=(_TEST + "old_nodes_beside_a_recovered_one_are_a_conflict_only_while_they_run",),
+        tests=(_TEST + "old_nodes_conflict_with_a_recovered_node_only_while_they_run",),
     ),
 )

@@ -57,7 +57,9 @@ MUTANTS = (
         "restored_cluster",
         'return hashlib.blake2b(data, digest_size=16, person=b"raftplug restore").digest()',
         "from raftplug._base.ids import names_digest\n\n    return names_digest(group, voters)",
-        tests=("tests/client/test_backup.py::test_nodes_restored_from_one_file_hold_the_same_and_are_one_new_cluster",),
+        tests=(
+            "tests/client/test_backup.py::test_nodes_restored_from_the_same_file_share_a_snapshot_and_a_new_cluster_id",
+        ),
     ),
     Mutant(
         "restored with the old members",
@@ -65,7 +67,9 @@ MUTANTS = (
         "fill",
         "stream = snapshot_format.contents(configuration, ",
         "stream = snapshot_format.contents(reader.configuration, ",
-        tests=("tests/client/test_backup.py::test_nodes_restored_from_one_file_hold_the_same_and_are_one_new_cluster",),
+        tests=(
+            "tests/client/test_backup.py::test_nodes_restored_from_the_same_file_share_a_snapshot_and_a_new_cluster_id",
+        ),
     ),
     Mutant(
         "load: the end of the chain is not compared with the state row",
@@ -449,9 +453,7 @@ MUTANTS = (
         "Raft._check_repair",
         "last: cython.longlong = self.stable",
         "last: cython.longlong = self.applicable()",
-        tests=(
-            "tests/replica/test_repair.py::test_a_node_whose_log_is_whole_again_starts_in_what_became_a_group_of_two",
-        ),
+        tests=("tests/replica/test_repair.py::test_node_with_a_repaired_log_restarts_after_its_group_shrinks_to_two",),
     ),
     Mutant(
         "a record that lacks a block is dropped",

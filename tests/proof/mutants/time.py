@@ -80,7 +80,7 @@ MUTANTS = (
         "Driver._handle_changes",
         "self.waits.refuse(self.replica_status.refusal)",
         "pass",
-        tests=("tests/replica/agreement/test_agreement.py::test_a_replica_that_differs_ends_its_waiting_queries",),
+        tests=("tests/replica/agreement/test_agreement.py::test_diverged_replica_fails_its_waiting_queries",),
     ),
     Mutant(
         "parked queries are forgotten when a snapshot is installed",

@@ -5,11 +5,11 @@ from mutants.mutant import Mutant
 _TESTS = "tests/replica/leader/test_upgrades.py::test_"
 GATE = (_TESTS + "the_protocol_rises_only_when_the_last_member_is_upgraded",)
 CLOSE = (_TESTS + "a_closed_session_is_dropped_everywhere_unless_it_has_a_name",)
-RESTORE = (_TESTS + "serial_numbers_grow_over_each_restore_of_one_backup",)
-DEADLINE = (_TESTS + "a_deadline_passes_though_leaders_change_and_never_early",)
+RESTORE = (_TESTS + "serial_numbers_keep_increasing_across_repeated_restores_of_one_backup",)
+DEADLINE = (_TESTS + "deadline_expires_despite_frequent_leader_changes_and_never_early",)
 _AGREEMENT = "tests/replica/agreement/test_agreement.py::test_"
 _MIGRATION = "tests/classes/evolution/test_migration.py::test_"
-UNLOADED = (_AGREEMENT + "a_member_that_cannot_load_the_state_of_other_code_votes_and_names_that_code",)
+UNLOADED = (_AGREEMENT + "member_that_cannot_load_a_newer_state_still_votes_and_reports_code_needed",)
 
 MUTANTS = (
     Mutant(
@@ -19,7 +19,7 @@ MUTANTS = (
         "-= paused_us",
         "-= 0",
         tests=(
-            "tests/replica/leader/test_logged_time.py::test_a_leader_does_not_count_a_pause_in_which_a_deadline_would_pass",
+            "tests/replica/leader/test_logged_time.py::test_pause_of_the_leader_process_does_not_make_a_timer_expire",
         ),
     ),
     Mutant(
@@ -37,7 +37,7 @@ MUTANTS = (
         "Upgrades._awaited",
         "have_run.keys() & members",
         "()",
-        tests=(_TESTS + "only_a_member_that_has_run_holds_the_protocol_back_for_ever",),
+        tests=(_TESTS + "absent_member_blocks_the_protocol_upgrade_indefinitely_only_if_it_has_ever_run",),
     ),
     Mutant(
         "protocol of an earlier process believed",
@@ -79,7 +79,7 @@ MUTANTS = (
         "Lanes.pace",
         "self._protocol_of(target) < _HAS_FRAGMENTS",
         "False",
-        tests=("tests/replica/test_slow_links.py::test_an_older_release_gets_whole_items",),
+        tests=("tests/replica/test_slow_links.py::test_peer_with_an_older_protocol_gets_unfragmented_items",),
     ),
     Mutant(
         "rollout: new attributes stay hidden",
