@@ -315,7 +315,7 @@ def test_a_write_that_only_a_checkpoint_shows_as_executed_is_not_skipped(tmp_pat
         site.until(lambda: all("entry_held" in site.codes(id) for id in site.nodes))
         site.client().propose_async({"key": "gas", "call": ["add", 1000, str(file)]}, timeout=TIMEOUT_S)
         site.sleep(3)
-        with mock.patch.object(Skips, "receive", lambda *_: None):  # Or the author would ask for KEEP in time.
+        with mock.patch.object(Skips, "receive"):  # Or the author would ask for KEEP in time.
             site.start(author)
             site.sleep(1)
         site.sleep(5)
