@@ -1,4 +1,4 @@
-"""Fixtures that several tests of this package share."""
+"""Shared fixtures: a real-time cluster per module (`three`), a virtual-time one per test (`virtual`), and a client."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def three() -> Iterator[ThreeNodes]:
 
 @pytest.fixture
 def virtual() -> Iterator[VirtualCluster]:
-    """Three such nodes on a virtual clock."""
+    """Three nodes that run the state machine "primitives" on a virtual clock."""
     with VirtualCluster(Primitives) as cluster:
         assert len(Queue(cluster.client, "elected")) == 0
         yield cluster
@@ -29,7 +29,7 @@ def virtual() -> Iterator[VirtualCluster]:
 
 @pytest.fixture
 def cluster(request: pytest.FixtureRequest) -> ThreeNodes:
-    """The virtual cluster if the test asks for it, else the one in real time."""
+    """The `virtual` cluster if the test uses that fixture, and otherwise the real-time cluster `three`."""
     return request.getfixturevalue("virtual" if "virtual" in request.fixturenames else "three")  # type: ignore[no-any-return]
 
 

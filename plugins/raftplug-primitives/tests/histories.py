@@ -1,14 +1,15 @@
-"""Clients use every primitive while nodes, clients, messages and clocks fail; checks of what they saw.
+"""Simulates clients that use the primitives while nodes, clients, messages and clocks fail, and checks the results.
 
     python plugins/raftplug-primitives/tests/histories.py --seeds 1000
 
-What must hold, of one run:
+Every run must satisfy these invariants:
 
-- No two clients believe at one instant that they hold a lock or lead an election, no writer beside a reader, and at
-  most `limit` that they hold a semaphore.  Tokens only rise: a resource refuses none of those who believe.
-- Each item of a queue is consumed once, and none is lost.  What is left has its order.
-- Each acknowledged change of a counter has a sum of its own, in the order of time, and the others are what is missing.
-- In the end no ticket is left.
+- No two clients believe at the same instant that they hold a lock or lead an election, and no writer overlaps a reader.
+  At most `limit` believe that they hold a semaphore.  Tokens only rise, so fencing never rejects such a client.
+- Each queue item is consumed once, and none is lost.  The remaining items are in order.
+- Each acknowledged counter increment returns a distinct sum, in real-time order.  Increments with an unknown outcome
+  account for the rest of the total.
+- No ticket is left at the end.
 """
 
 from __future__ import annotations
@@ -51,7 +52,7 @@ NOT_EXECUTED = (Unavailable, Overloaded)
 
 
 class Sum(NamedTuple):
-    """An acknowledged change of the counter by one: when it began and ended, and what it returned."""
+    """An acknowledged counter increment: when it began and ended, and the value that it returned."""
 
     began: int
     ended: int
@@ -59,7 +60,7 @@ class Sum(NamedTuple):
 
 
 class Item(NamedTuple):
-    """What is put into the queue; the order of the fields is that in which the items of one producer leave it."""
+    """A queue item.  The items of one producer must leave the queue in the sort order of these fields."""
 
     priority: int
     producer: str
@@ -67,15 +68,15 @@ class Item(NamedTuple):
 
 
 class History:
-    """A run, and what its clients saw.
+    """One simulated run, and the results that its clients observed.
 
     Attributes:
-        contenders: of each resource.
-        tokens: the highest one that each resource has seen.
-        grants: how often one was seen that was higher.
+        contenders: the clients and their lock objects, by resource name.
+        tokens: the highest token that each resource has seen.
+        grants: how often a resource saw a new highest token.
         produced: how many items clients have tried to put.
-        put, consumed: the items for which this was acknowledged.
-        maybe_put, maybe_consumed: how often the outcome is unknown.
+        put, consumed: the items whose put or removal was acknowledged.
+        maybe_put, maybe_consumed: the items whose put, and the number of removals, with an unknown outcome.
     """
 
     def __init__(self, seed: int) -> None:
@@ -111,7 +112,7 @@ class History:
     # -- what clients do, until the end ----------------------------------------------------------------------------
 
     def repeat(self, client: FakeClient, once: Callable[[], Steps[None]]) -> None:
-        """Have a client do something again and again, also after it failed or was cancelled."""
+        """Make a client repeat an action until the run ends, even after the action fails or is cancelled."""
 
         def steps() -> Steps[None]:
             while not self.is_ending:
@@ -147,7 +148,7 @@ class History:
                 self.maybe_put.add(item)
 
     def consume(self, client: FakeClient, queue: LockingQueue) -> Steps[None]:
-        """Hold an item of the queue for a time, and consume it most times."""
+        """Hold a queue item for a while, and then consume it or, less often, release it."""
         item = yield from queue._get(self.random.choice((0, 1, 3)))
         if item is None:
             return
@@ -161,7 +162,7 @@ class History:
         return item if (yield from queue._consume()) else None
 
     def remove(self, removing: Steps[Any]) -> Steps[None]:
-        """Remove an item from the queue by one of the ways to do so."""
+        """Run `removing`, which takes an item from the queue, and record the outcome."""
         try:
             item = yield from removing
             if item is not None:
@@ -181,7 +182,7 @@ class History:
     # -- checks ----------------------------------------------------------------------------------------------------
 
     def run(self, seconds: float) -> None:
-        """Let the clients work under faults; then end all faults, and see what is left."""
+        """Run the clients under faults; then end all faults, and check the remaining state."""
         for _ in range(int(seconds * 1e6 / STEP_US)):
             self.step()
             if self.random.random() < 0.01:
@@ -189,7 +190,7 @@ class History:
         self.world.heal()
         self.is_ending = True
         self.until_all_ended(60)
-        for _ in range(int(1.2 * LONGEST_TTL_S * 1e6 / STEP_US)):  # Leases end whose tickets no client could release.
+        for _ in range(int(1.2 * LONGEST_TTL_S * 1e6 / STEP_US)):  # Let unreleased tickets expire.
             self.step()
         client = self.world.users[0]
         client.running[self.check_rest(client)] = None

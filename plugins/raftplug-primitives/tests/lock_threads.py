@@ -20,7 +20,7 @@ def wait_until_idle(*workers):
 
 
 class Inbox(queue.Queue):
-    """A wait here does not show that a worker is idle."""
+    """A queue whose `get` is wrapped, so that the lock does not recognize a worker that waits here as idle."""
 
     def get(self):
         return super().get()
@@ -32,7 +32,7 @@ def lose_unseen(lock):
 
 
 class Gate:
-    """A step of a job, which lasts until the test ends it."""
+    """Pauses a job that calls it.  The test waits for the job with `reached()`, and lets it continue with `open()`."""
 
     def __init__(self):
         self._meeting = threading.Barrier(2, timeout=60)

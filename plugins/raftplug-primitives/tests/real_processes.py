@@ -1,9 +1,9 @@
-"""Twenty holders in two processes, while leaders are killed, holders suspended, and the Redis is flushed.
+"""Twenty lock holders run in two processes, while leaders are killed, holders are suspended, and Redis is flushed.
 
     python plugins/raftplug-primitives/tests/real_processes.py --seconds 60
 
-Each holder increments a number in SQLite, by a read and a later write, and says its fencing token with both.  It is a
-violation if the resource refuses one who still holds the lock, or if an increment is lost.
+Each holder increments a number in SQLite with a read and a later write, and passes its fencing token to both.  It is a
+violation if the resource rejects a holder that still has the lock, or if an increment is lost.
 """
 
 from __future__ import annotations
@@ -52,9 +52,9 @@ class Outcome(NamedTuple):
 
     Attributes:
         written: increments that the resource has accepted.
-        refused: those that it has refused, since the lock was lost.
-        late: the longest time without an increment, seconds.
-        violations: each one in words.
+        refused: increments that the resource has rejected because the lock was lost.
+        late: the longest time without an increment, in seconds.
+        violations: a description of each violation.
     """
 
     written: int
@@ -67,9 +67,9 @@ class Outcome(NamedTuple):
 
 
 is_to_stop = threading.Event()
-"""The next holder suspends its process, between its read and its write."""
+"""If set, the next holder suspends its process between its read and its write."""
 writes = threading.Lock()
-"""Of each process: one that is suspended must not have the database locked."""
+"""A mutex for this process's database access: a process must not be suspended while it has the database locked."""
 
 
 def increment(database: sqlite3.Connection, name: str, token: int) -> bool:
@@ -84,7 +84,7 @@ def increment(database: sqlite3.Connection, name: str, token: int) -> bool:
     if is_to_stop.is_set():
         is_to_stop.clear()
         with writes:
-            signal.pthread_kill(threading.get_ident(), signal.SIGSTOP)  # This thread stops at once, with the mutex.
+            signal.pthread_kill(threading.get_ident(), signal.SIGSTOP)  # Stops immediately, holding the mutex.
     time.sleep(random.choice((0, 0.001, 0.01)))
     with writes, database:
         database.execute("BEGIN IMMEDIATE")
@@ -109,7 +109,7 @@ def hold(client: Client, file: str, name: str, is_over: threading.Event) -> None
 
 
 def work(url: str, file: str) -> None:
-    """Hold locks until standard input ends.  Each line there suspends the process."""
+    """Run the holders until standard input closes.  Each input line suspends the process."""
     is_over = threading.Event()
     with Client(url, "locks") as client:
         client.members(timeout=60)
@@ -128,7 +128,7 @@ def work(url: str, file: str) -> None:
 
 
 class Run:
-    """Nodes and holders, and what happens to them."""
+    """The node and holder processes, and the faults that can be injected into them."""
 
     def __init__(self, server: EmbeddedServer, directory: Path, database: sqlite3.Connection, stack: ExitStack) -> None:
         self.database = database
@@ -142,7 +142,7 @@ class Run:
         self.client = self.nodes.client
 
     def employ(self, file: Path) -> None:
-        """Start the holders, and wait until they work."""
+        """Start the holder processes, and wait until they are ready."""
         command = [sys.executable, __file__, "--work", self.server.url, str(file)]
         for _ in range(PROCESSES):
             worker = self.stack.enter_context(subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE))
@@ -152,7 +152,7 @@ class Run:
             assert worker.stdout is not None and worker.stdout.readline() == b"ready\n"
 
     def dismiss(self) -> Iterator[str]:
-        """End the holders.  Returns what is wrong with those that do not end well."""
+        """Stop the holder processes, and yield a violation for each nonzero exit code."""
         for worker in self.workers:
             assert worker.stdin is not None
             worker.stdin.close()
@@ -168,7 +168,7 @@ class Run:
             self.nodes.start(leader)
 
     def suspend_holders(self) -> None:
-        """Until others have got their locks."""
+        """Suspend one holder process until the other has incremented both numbers."""
         worker = random.choice(self.workers)
         assert worker.stdin is not None
         worker.stdin.write(b"stop\n")
@@ -186,7 +186,7 @@ class Run:
 
 
 def run(seconds: float) -> Outcome:
-    """Let holders work for so many seconds, with a fault about every second."""
+    """Run the holders for `seconds`, with a fault about every second."""
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="raftplug-holders-")))
         file = directory / "resource.db"

@@ -2,13 +2,13 @@
 
     python plugins/raftplug-primitives/tests/shared_locks.py --seeds 500
 
-*Requests* acquire the lock, and hand the work on to a *job*, which looks at the lock and releases it.  Meanwhile the
-lock is lost.  No job may see a later token than its own, or end an acquisition that another job still works under.
-A job with a thread or task of its own must also find the lock that it holds.  Afterwards a periodic job must survive
-losses, and a *monitor* that polls the lock must find it again.
+*Requests* acquire the lock and hand the work to a *job*, which checks the lock and releases it.  Meanwhile the lock is
+lost.  No job may see a later token than its own, or end an acquisition that another job still works under.  A job with
+a dedicated thread or task must also find the lock that it holds.  Afterwards a periodic job must survive losses, and a
+*monitor* that polls the lock must find it again.
 
-Each seed begins with *orderly terms*, each released before the next: there anyone acts for the holder, as in threading.
-It ends with *late steps*, which the job of an overtaken lock runs in new threads or tasks.
+Each seed begins with *orderly terms*, each released before the next: there any caller acts for the holder, as with
+`threading.Lock`.  It ends with *late steps*, which the job of an overtaken lock runs in new threads or tasks.
 """
 
 import argparse
@@ -70,10 +70,10 @@ class Actor:
 class Job:
     token: int
     actor: Actor | None  # None while it waits for the pool.
-    is_known: bool  # Whether the lock can tell that it belongs to its acquisition.
+    is_known: bool  # Whether the lock object can tell which acquisition this job belongs to.
     is_lost: bool = False
     losses_seen: int = 0
-    supervisor: Actor | None = None  # Its request, if that stays to release the lock.
+    supervisor: Actor | None = None  # The job's request, if that keeps running to release the lock.
 
 
 async def result_of(call):
@@ -97,7 +97,7 @@ class Search:
         self.idle = deque(self.pool)
         self.monitor = self.actor()
         self.has_heir = self.is_async and self.random.random() < 0.3  # The parent of all tasks uses the lock too.
-        self.supervised = 0 if self.pool else self.random.choice([0, 0.5, 1])  # The share of the jobs.
+        self.supervised = 0 if self.pool else self.random.choice([0, 0.5, 1])  # The share of jobs with a supervisor.
 
     def actor(self):
         self.actors.append(Actor(self.cluster, self.is_async))
@@ -108,7 +108,7 @@ class Search:
         await actor.end()
 
     async def call(self, method, *arguments):
-        """Call a method of the lock; in asyncio sometimes through a task that ends at once."""
+        """Call a method of the lock; with asyncio, sometimes through the short-lived task of `asyncio.shield`."""
         made = method(*arguments)
         is_shielded = self.is_async and self.random.random() < 0.3
         self.has_shielded_acquire |= is_shielded and method == self.lock.acquire
@@ -144,7 +144,7 @@ class Search:
         await self.oracle.break_lock()
         for job in self.jobs:
             job.is_lost = True
-        await asyncio.sleep(self.random.choice([0, TTL / 2]))  # The process learns of it at its next renewal.
+        await asyncio.sleep(self.random.choice([0, TTL / 2]))  # The next renewal reports the loss.
 
     async def seen(self):
         try:
@@ -238,7 +238,7 @@ class Search:
             await asyncio.sleep(TTL / 2)
             for number in range(3):
                 assert await self.by_a_new_actor(tick), f"tick {number} after a loss does not run"
-            for _ in range(1 + self.trace.count("lose") + bool(self.pool)):  # It is told of each unreleased loss once.
+            for _ in range(1 + self.trace.count("lose") + bool(self.pool)):  # Each unreleased loss is reported once.
                 await self.monitor.do(self.poll)
             # While a running heir has not released a lost lock, that is the one which other callers get.
             assert await self.monitor.do(self.poll) or self.has_heir, "a monitor does not find the lock again"

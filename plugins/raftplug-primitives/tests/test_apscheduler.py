@@ -1,4 +1,4 @@
-"""APScheduler in several processes: one runs the jobs."""
+"""Tests for `LeaderOnly`, which makes an APScheduler scheduler run jobs only while its process leads an election."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from support.waiting import wait_until
 
 
 @pytest.mark.slow
-def test_a_job_that_a_standby_adds_runs(client):
+def test_leader_runs_a_job_that_a_standby_scheduler_adds_to_the_shared_store(client):
     store, looked, ran = MemoryJobStore(), threading.Event(), threading.Event()
     next_run_time = store.get_next_run_time
     store.get_next_run_time = lambda: (next_run_time(), looked.set())[0]
@@ -28,7 +28,7 @@ def test_a_job_that_a_standby_adds_runs(client):
     for scheduler in schedulers:
         LeaderOnly(scheduler, Election(client, "added"))
         scheduler.start()
-        assert looked.wait(PATIENCE_S)  # The first leads and has found no job.
+        assert looked.wait(PATIENCE_S)  # The first scheduler leads, and has found no job.
     schedulers[1].add_job(ran.set, misfire_grace_time=None)
     assert ran.wait(PATIENCE_S)
     wait_until(lambda: not store.get_all_jobs(), "the job is removed")
@@ -40,7 +40,7 @@ def test_a_job_that_a_standby_adds_runs(client):
     ("method", "error"),
     [("update_job", JobLookupError), ("update_job", ConnectionError), ("get_next_run_time", ConnectionError)],
 )
-def test_the_leader_goes_on_after_an_error_of_the_job_store(client, method, error):
+def test_leading_scheduler_keeps_running_jobs_after_a_job_store_error(client, method, error):
     store = MemoryJobStore()
     works = getattr(store, method)
 
@@ -60,10 +60,10 @@ def test_the_leader_goes_on_after_an_error_of_the_job_store(client, method, erro
     scheduler.shutdown()
 
 
-def test_jobs_run_only_while_the_process_leads() -> None:
+def test_scheduler_runs_jobs_only_while_its_process_leads_the_election() -> None:
     runs, submitted = [], []
     with ThreeNodes(Primitives) as three, Client(three.url) as other:
-        # Its lease is not renewed, as that of a process that is paused: only the clock tells that it has ended.
+        # The lease is not renewed, as in a paused process: only the clock shows that it has expired.
         election, rival = Election(three.client, "jobs", ttl=1, renew=False), Election(other, "jobs")
         scheduler = BackgroundScheduler(job_defaults={"coalesce": True})
         scheduler.add_job(lambda: runs.append(None), "interval", seconds=0.1)
@@ -80,7 +80,7 @@ def test_jobs_run_only_while_the_process_leads() -> None:
         wait_until(lambda: len(runs) >= 3, "jobs run")
         rival.campaign()
         before = after_a_look()
-        scheduler.add_job(list, misfire_grace_time=None)  # Due at once.
+        scheduler.add_job(list, misfire_grace_time=None)  # Due immediately.
         assert after_a_look() == before
 
         rival.resign()
@@ -90,7 +90,7 @@ def test_jobs_run_only_while_the_process_leads() -> None:
 
 
 @pytest.mark.parametrize("is_running", [False, True])
-def test_jobs_run_with_an_election_for_asyncio(client, is_running):
+def test_leader_only_runs_jobs_with_an_async_election(client, is_running):
     scheduler, ran = BackgroundScheduler(), threading.Event()
     if is_running:
         scheduler.start()
@@ -104,7 +104,7 @@ def test_jobs_run_with_an_election_for_asyncio(client, is_running):
     assert None in Election(client, "async").observe(PATIENCE_S)
 
 
-def test_the_leader_resigns_when_its_client_closes(client):
+def test_leading_scheduler_resigns_when_its_client_closes(client):
     scheduler = BackgroundScheduler()
     with client._another() as own:
         election = Election(own, "closed", ttl=600)

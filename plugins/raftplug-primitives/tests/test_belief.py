@@ -1,4 +1,7 @@
-"""A client believes that it holds a lock no longer than the group keeps it, also if an answer is late."""
+"""Tests that a client never considers a lock held for longer than the group does, and that timeouts hold in outages.
+
+They run in the simulator, where responses can be delayed or lost.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +44,7 @@ class Keeper(FakeClient):
     def __init__(self, world: FaultyWorld, id: str, ttl: float) -> None:
         super().__init__(world, id)
         self.lock = Lock(self, "a", ttl, holder=id)
-        self.asked = Future()  # What it proposed last.
+        self.asked = Future()  # The future of the latest proposal.
         self.running[self.keep()] = None
 
     def propose_async(self, transition: Any, timeout: float | None = None) -> Future:
@@ -57,10 +60,10 @@ class Keeper(FakeClient):
 
 
 class Two:
-    """A client that has a lock, and one that waits for it.
+    """Two simulated clients: `first` holds a lock, and `second` waits for it.
 
     Attributes:
-        believers: who believed that it holds the lock, each time that this changed.
+        believers: the ids of the clients whose `is_held()` was true, recorded at each change.
     """
 
     def __init__(self, ttl: float) -> None:
@@ -85,19 +88,19 @@ class Two:
 
 
 @pytest.mark.parametrize("late_ms", [500, 600])
-def test_a_late_answer_to_a_renewal_renews_no_longer_than_the_group_and_no_belief_that_is_over(late_ms: int) -> None:
+def test_late_renewal_response_neither_outlasts_the_lease_nor_revives_an_expired_lock(late_ms: int) -> None:
     two = Two(ttl=1)
     world, first = two.world, two.first
-    two.until(lambda: not first.asked.done())  # It renews.
+    two.until(lambda: not first.asked.done())  # A renewal is in flight.
     world.paused, sent = {first.id}, world.now
     two.until(lambda: world.now >= sent + 1000 * late_ms)
-    world.cut = {first.id}  # The answer has arrived; no other one will.
+    world.cut = {first.id}  # The renewal's response has arrived; no later response will.
     world.paused = set()
     two.until(two.second.lock.is_held)
     assert two.believers == [[], ["~1"], [], ["~2"]]
 
 
-def test_a_shorter_ttl_is_believed_in_although_the_answer_to_it_was_lost() -> None:
+def test_holder_assumes_the_shorter_ttl_if_the_response_to_extend_is_lost() -> None:
     two = Two(ttl=10)
     two.world.deaf = {two.first.id}
     two.first.running[two.first.extend(1)] = None
@@ -106,7 +109,7 @@ def test_a_shorter_ttl_is_believed_in_although_the_answer_to_it_was_lost() -> No
 
 
 @pytest.mark.slow
-def test_an_acquire_outlasts_an_outage_and_an_observer_is_told_of_it():
+def test_acquire_survives_an_outage_and_an_observer_raises_unavailable_then_resumes():
     two, seen = Two(ttl=1), []
     world, late = two.world, two.second
     observer = AsyncObserver(late, {"op": "map", "name": "map/m"}, None, dict)
@@ -168,7 +171,7 @@ def leave_barrier(client):
         (lambda client: Lease(client, "l", timeout=1)._obtain(), 0, "error"),
     ],
 )
-def test_a_call_keeps_its_timeout_during_an_outage(call, cut_after_s, expected):
+def test_primitive_calls_end_at_their_timeout_during_an_outage(call, cut_after_s, expected):
     two, outcomes = Two(ttl=10), []
     world, client, start = two.world, two.second, two.world.now
 
@@ -186,7 +189,7 @@ def test_a_call_keeps_its_timeout_during_an_outage(call, cut_after_s, expected):
     assert outcomes == [expected] and world.now >= start + 900_000
 
 
-def test_a_dead_holder_is_replaced_within_its_ttl_and_a_second() -> None:
+def test_dead_lock_holder_is_replaced_within_its_ttl_plus_one_second() -> None:
     two = Two(ttl=5)
     two.world.paused, died_at = {two.first.id}, two.world.now
     two.until(two.second.lock.is_held)

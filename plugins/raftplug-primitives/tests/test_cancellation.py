@@ -1,6 +1,6 @@
-"""A call for asyncio that is cancelled at any point leaves no ticket, and takes no item with it.
+"""Tests that an asyncio call that is cancelled at any point leaves no ticket behind and loses no queue item.
 
-The event loop is asyncio's own, the clients and nodes are real; their clock moves between two turns of the event loop.
+The event loop, the clients and the nodes are real.  Their simulated clock advances between event loop iterations.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from support.faulty_world import FaultyWorld
 
 pytestmark = pytest.mark.sim
 
-TURNS = 3  # Of the event loop for each step of the world: a future wakes its task within them.
+TURNS = 3  # Event loop iterations per simulation step: enough for a future to wake its task.
 SOON_US = 60_000  # Longer than it takes to get a ticket.
 TTL_S = 10
 
@@ -58,7 +58,7 @@ CALLS: dict[str, tuple[type[AsyncLock], Callable[[Client], Coroutine[Any, Any, b
 
 
 class Calls:
-    """Makes calls, and cancels them, while a world goes on."""
+    """Makes and cancels calls while advancing the simulation."""
 
     def __init__(self) -> None:
         self.world = FaultyWorld(1, 2, Primitives)
@@ -67,7 +67,7 @@ class Calls:
         self.turns = 0
 
     async def turn(self) -> None:
-        """Let the event loop turn once, and from time to time the world."""
+        """Run one event loop iteration, and one simulation step every `TURNS` iterations."""
         self.turns += 1
         if self.turns % TURNS == 0:
             self.world.step()
@@ -86,7 +86,7 @@ class Calls:
         await call(*arguments)
 
     async def cancel(self, call: Coroutine[Any, Any, Any], turns: int) -> bool:
-        """Begin a call, and cancel it after so many turns.  Returns False if it had ended."""
+        """Start a call, and cancel it after `turns` iterations.  Return False if it had already finished."""
         task = asyncio.ensure_future(call)
         for _ in range(turns):
             await self.turn()
@@ -96,7 +96,7 @@ class Calls:
         return task.cancelled()
 
     async def no_ticket_is_left(self, kind: str) -> None:
-        """Wait until no node has one and no request is under way, for a time in which no lease ends."""
+        """Wait until no node has a ticket and no request is in flight.  Fail before a ticket could simply expire."""
         until = self.world.now + TTL_S * 1e6 / 2
         query = {"op": "queue", "kind": kind, "name": "a"}
         while self.client._loop.requester.pending() or any(
@@ -109,7 +109,7 @@ class Calls:
 @pytest.mark.parametrize("is_free", [True, False])
 @pytest.mark.parametrize("name", CALLS)
 @pytest.mark.slow
-def test_a_call_that_is_cancelled_at_any_point_leaves_no_ticket(name: str, is_free: bool) -> None:
+def test_async_acquire_cancelled_at_any_point_leaves_no_ticket(name: str, is_free: bool) -> None:
     resource, call = CALLS[name]
 
     async def run() -> int:
@@ -130,7 +130,7 @@ def test_a_call_that_is_cancelled_at_any_point_leaves_no_ticket(name: str, is_fr
     assert asyncio.run(run()) > 10
 
 
-def test_a_block_whose_wait_cancel_ends_at_any_point_names_no_holder() -> None:
+def test_async_with_raises_not_acquired_whenever_lock_cancel_ends_the_wait() -> None:
     async def enter(lock: AsyncLock) -> None:
         async with lock:
             pytest.fail("another client holds it")
@@ -153,7 +153,7 @@ def test_a_block_whose_wait_cancel_ends_at_any_point_names_no_holder() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("renew", [True, False])
 @pytest.mark.parametrize("is_free", [True, False])
-def test_a_wait_that_cancel_ends_at_any_point_leaves_no_ticket(is_free: bool, renew: bool) -> None:
+def test_lock_cancel_at_any_point_of_acquire_leaves_no_stray_ticket(is_free: bool, renew: bool) -> None:
     async def run() -> int:
         calls, turns, is_held = Calls(), 0, False
         while not is_held:
@@ -180,8 +180,8 @@ def test_a_wait_that_cancel_ends_at_any_point_leaves_no_ticket(is_free: bool, re
 @pytest.mark.slow
 @pytest.mark.parametrize("is_there", [True, False])
 @pytest.mark.parametrize("queue", [AsyncQueue, AsyncLockingQueue])
-def test_a_get_that_is_cancelled_at_any_point_leaves_the_item(queue: Any, is_there: bool) -> None:
-    """`AsyncQueue.get` puts it back if it has removed it already."""
+def test_async_queue_get_cancelled_at_any_point_leaves_the_item_in_the_queue(queue: Any, is_there: bool) -> None:
+    """If `AsyncQueue.get` has already removed the item, it puts the item back."""
 
     async def run() -> list[int]:
         calls, left, was_cancelled = Calls(), list[int](), True
@@ -203,7 +203,7 @@ def test_a_get_that_is_cancelled_at_any_point_leaves_the_item(queue: Any, is_the
 
 
 @pytest.mark.slow
-def test_a_request_for_a_ticket_that_is_repeated_after_its_withdrawal_leaves_none() -> None:
+def test_cancelled_acquire_leaves_no_ticket_when_lost_messages_are_retried() -> None:
     async def run() -> None:
         calls = Calls()
         for turns in range(40):

@@ -1,4 +1,4 @@
-"""Celery beat in two processes: no task is sent by both, and none is missed if one of them dies or is paused."""
+"""Tests for the Celery beat `Scheduler`: no run is sent twice, and none is missed if the leader dies or is paused."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ Start = Callable[[], subprocess.Popen[bytes]]
 
 @pytest.fixture
 def url(valkey_server: EmbeddedServer, tmp_path: Path) -> Iterator[str]:  # noqa: F811
-    """The server of a group, and the broker."""
+    """The URL of a Redis server that carries the group "locks" and is also Celery's broker."""
     options: dict[str, Any] = {"group": "locks", "state_machine": Primitives(), "bootstrap": True}
     with Node("n1", peers=["n1"], url=valkey_server.url, data_dir=tmp_path / "n1", **options):
         yield valkey_server.url
@@ -70,14 +70,14 @@ def start_beat(url: str, tmp_path: Path) -> Iterator[Start]:
 
 @pytest.mark.process
 @pytest.mark.slow
-def test_no_task_is_sent_by_two_and_none_is_missed(url: str, start_beat: Start) -> None:
+def test_two_beat_processes_neither_duplicate_nor_miss_a_task_across_failovers(url: str, start_beat: Start) -> None:
     with Client(url, "locks") as client, redis.Redis.from_url(url) as broker:
         election, runs = Election(client, "celery beat shop"), Map(client, "celery beat shop")
 
         due: set[str] = set()  # The ids of the runs that were recorded as done.
 
         def leader(after: int = 0) -> int:
-            """The process that leads once `after` does not, when it has just sent the task: it is not due now."""
+            """Wait until a process other than `after` leads and has just sent the task, and return its pid."""
             leaders = (int(found.name.rpartition(":")[2]) for found in election.observe(PATIENCE_S) if found)
             pid = next(pid for pid in leaders if pid != after)
             changes = runs.observe(PATIENCE_S)
@@ -106,7 +106,7 @@ def test_no_task_is_sent_by_two_and_none_is_missed(url: str, start_beat: Start) 
 
 
 @pytest.mark.slow
-def test_what_a_process_sent_just_before_its_end_is_sent_again_with_the_same_id() -> None:
+def test_beat_resends_a_task_with_the_same_id_if_it_exited_right_after_sending() -> None:
     sent: list[str] = []
 
     def end(headers: dict[str, Any], **_: Any) -> None:
@@ -141,7 +141,7 @@ def overdue(three, name, *tasks, **settings):
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("error", [OperationalError, TypeError])
-def test_a_task_that_was_not_sent_stays_due_and_blocks_no_other(three, error, monkeypatch):
+def test_beat_task_that_failed_to_send_stays_due_and_does_not_block_other_tasks(three, error, monkeypatch):
     monkeypatch.setattr("raftplug_primitives.celery._RESEND_S", 3600)
     first, second = (overdue(three, error.__name__, "a", "b") for _ in range(2))
     first.send_task.side_effect = [error("failed"), None]
@@ -157,7 +157,7 @@ def test_a_task_that_was_not_sent_stays_due_and_blocks_no_other(three, error, mo
 
 
 @pytest.mark.slow
-def test_a_standby_survives_errors_and_names_the_application_that_blocks_it(three, caplog):
+def test_standby_beat_survives_errors_and_warns_once_if_another_app_shares_its_name(three, caplog):
     leader, blocked = overdue(three, "same", "a"), overdue(three, "same", "b")
     named = overdue(three, "same", "b", raftplug_name="other")
     with patch.object(Election, "campaign", side_effect=SessionExpired("evicted")):
@@ -170,7 +170,7 @@ def test_a_standby_survives_errors_and_names_the_application_that_blocks_it(thre
     assert caplog.text.count("its own raftplug_name") == 1
 
 
-def test_a_tick_gives_no_negative_delay(three):
+def test_beat_tick_never_returns_a_negative_delay(three):
     scheduler = overdue(three, "drift", "a")
     tick_until(scheduler, lambda: scheduler.send_task.called)
     with patch("celery.beat.Scheduler.tick", return_value=-0.009):  # Celery 5.6, 1 ms before a task is due.
@@ -187,7 +187,7 @@ def run(scheduler: Scheduler) -> None:
         time.sleep(scheduler.tick())
 
 
-def test_without_a_url_the_scheduler_takes_the_cluster_of_the_environment(monkeypatch) -> None:
+def test_beat_scheduler_without_a_url_reads_the_cluster_from_the_environment(monkeypatch) -> None:
     monkeypatch.setenv("RAFTPLUG_REDIS", "memory://beat-environment")
     monkeypatch.setenv("RAFTPLUG_GROUP", "jobs")
     scheduler = Scheduler(Celery("app", broker="memory://", set_as_current=False), lazy=True)
@@ -197,7 +197,7 @@ def test_without_a_url_the_scheduler_takes_the_cluster_of_the_environment(monkey
         assert client.group == "jobs"
 
 
-def test_the_group_must_be_configured() -> None:
+def test_beat_scheduler_raises_improperly_configured_without_raftplug_redis() -> None:
     with pytest.raises(ImproperlyConfigured, match="raftplug_redis is missing"):
         Scheduler(Celery("shop", set_as_current=False), lazy=True)
 

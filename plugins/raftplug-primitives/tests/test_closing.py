@@ -1,4 +1,4 @@
-"""What a client releases when it closes, and how long it waits for that."""
+"""Tests for `release_on_close`: what `Client.close` releases, and how long it waits for the releases."""
 
 import pytest
 from raftplug_primitives import Election, Lock
@@ -11,7 +11,7 @@ from raftplug.kit.closing import finish_before_close
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("kind", [Lock, Election])
 @pytest.mark.parametrize("releases", [False, True])
-def test_close_releases_only_what_has_the_option(virtual, kind, releases):
+def test_client_close_releases_a_lock_or_election_only_with_release_on_close(virtual, kind, releases):
     with virtual.client._another() as client:
         held = kind(client, "a", ttl=600, release_on_close=releases)
         held.acquire()
@@ -19,18 +19,18 @@ def test_close_releases_only_what_has_the_option(virtual, kind, releases):
     assert kind(virtual.client, "a").acquire(0) == releases
 
 
-def test_a_waiter_with_the_option_leaves_the_queue_and_gets_an_error(virtual):
+def test_client_close_dequeues_a_release_on_close_waiter_which_raises_unavailable(virtual):
     holder = Lock(virtual.client, "a")
     holder.acquire()
     with virtual.client._another() as client:
         waiting = virtual.spawn(Lock(client, "a", ttl=600, release_on_close=True).acquire)
         virtual.wait_until(lambda: len(holder.contenders()) == 2)
-        finish_before_close(client, client.sleep_async(1))  # Time enough to take another ticket.
+        finish_before_close(client, client.sleep_async(1))  # Long enough for the waiter to request another ticket.
     assert isinstance(waiting.exception(), Unavailable)
     assert len(holder.contenders()) == 1
 
 
-def test_a_lock_that_is_granted_while_its_client_closes_is_released(virtual):
+def test_lock_granted_while_its_client_closes_is_released(virtual):
     with virtual.client._another() as client:
         lock = Lock(client, "a", ttl=600, release_on_close=True)
         assert not lock.locked()
@@ -42,7 +42,7 @@ def test_a_lock_that_is_granted_while_its_client_closes_is_released(virtual):
 
 
 @pytest.mark.slow
-def test_close_releases_a_lock_through_an_election(virtual):
+def test_client_close_releases_a_lock_despite_a_raft_leader_failover(virtual):
     with virtual.client._another() as client:
         Lock(client, "a", ttl=600, release_on_close=True).acquire()
         virtual.kill(virtual.leader())
@@ -51,7 +51,7 @@ def test_close_releases_a_lock_through_an_election(virtual):
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("repair_s", [0, 1, 600])
-def test_close_waits_for_repairs_only_and_not_beyond_its_limit(virtual, repair_s):
+def test_client_close_waits_only_for_finish_before_close_futures_up_to_its_limit(virtual, repair_s):
     with virtual.client._another() as client:
         client.sleep_async(600)
         finish_before_close(client, client.sleep_async(repair_s))
@@ -60,7 +60,7 @@ def test_close_waits_for_repairs_only_and_not_beyond_its_limit(virtual, repair_s
 
 
 @pytest.mark.slow
-def test_close_releases_a_lock_whose_owner_has_just_stopped_its_renewal(virtual):
+def test_client_close_releases_a_lock_whose_release_has_only_stopped_the_renewal(virtual):
     with virtual.client._another() as client:
         lock = Lock(client, "a", ttl=600, release_on_close=True)
         lock.acquire()

@@ -1,4 +1,4 @@
-"""Names from threading, asyncio, queue, dict and set have their familiar meaning."""
+"""Tests that methods named after those of threading, asyncio, queue, dict and set behave like the originals."""
 
 import asyncio
 import queue
@@ -28,7 +28,7 @@ from raftplug.errors import InvalidArgument
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", [Lock, RLock, partial(Semaphore, limit=1)])
-def test_threads_that_share_an_object_exclude_each_other(client, kind):
+def test_threads_that_share_a_lock_object_exclude_each_other(client, kind):
     lock, value = kind(client, "threads"), Value(client, "sum")
     value.set(0)
 
@@ -43,7 +43,7 @@ def test_threads_that_share_an_object_exclude_each_other(client, kind):
 
 
 @pytest.mark.parametrize("kind", [AsyncLock, AsyncRLock])
-def test_tasks_that_share_an_object_exclude_each_other(client, kind):
+def test_tasks_that_share_an_async_lock_object_exclude_each_other(client, kind):
     async def run():
         async with kind(client, "tasks") as lock:
             assert await asyncio.create_task(lock.acquire(0.01)) is False
@@ -57,7 +57,7 @@ def test_tasks_that_share_an_object_exclude_each_other(client, kind):
     asyncio.run(run())
 
 
-def test_acquire_takes_the_arguments_of_threading(client):
+def test_acquire_accepts_the_blocking_and_timeout_arguments_of_threading(client):
     for lock in (threading.Lock(), Lock(client, "arguments")):
         assert lock.acquire(True, -1) and lock.locked()
         assert not (lock.acquire(False) or lock.acquire(blocking=False) or lock.acquire(True, timeout=0.01))
@@ -68,7 +68,7 @@ def test_acquire_takes_the_arguments_of_threading(client):
         assert [slots.acquire(False) for _ in range(2)] == [True, False]
 
 
-def test_a_thread_that_lost_a_shared_lock_does_not_release_its_successor(client):
+def test_thread_that_lost_a_shared_lock_does_not_release_the_next_holders_lock(client):
     lock = Lock(client, "successor")
 
     def lose():
@@ -91,7 +91,7 @@ def test_threads_that_share_a_locking_queue_hold_different_items(client):
     assert jobs.get_nowait() == "b"
 
 
-def test_a_queue_takes_the_calls_of_the_standard_one(client):
+def test_queue_methods_match_those_of_the_standard_library_queue(client):
     for each in (queue.Queue(), Queue(client, "standard")):
         each.put_nowait(None)
         assert (each.qsize(), each.empty(), each.get(False), each.empty()) == (1, False, None, True)
@@ -102,7 +102,7 @@ def test_a_queue_takes_the_calls_of_the_standard_one(client):
         asyncio.run(AsyncQueue(client, "standard").get(False))
 
 
-def test_concurrent_pops_return_each_item_once(client):
+def test_concurrent_set_pop_returns_each_member_once_and_map_popitem_is_lifo(client):
     items, members = Map(client, "pop"), Set(client, "pop")
     items.update({"a": 1, "b": 2})
     members.update(range(8))
@@ -115,14 +115,14 @@ def test_concurrent_pops_return_each_item_once(client):
             call()
 
 
-def test_an_observer_starts_when_it_is_created(client):
+def test_observe_records_changes_from_its_creation_not_from_the_first_iteration(client):
     value = Value(client, "observed")
     seen = value.observe("50ms")
     value.set(1)
     assert list(seen) == [None, 1]
 
 
-def test_durations_are_taken_as_people_write_them(client):
+def test_lock_ttl_accepts_numbers_strings_and_timedeltas_and_rejects_invalid_values(client):
     assert {Lock(client, "a", ttl)._ttl for ttl in (120, "120", "2m", timedelta(minutes=2))} == {120}
     for ttl in ("soon", "500ms", True, float("nan")):
         with pytest.raises(InvalidArgument, match="ttl must be"):

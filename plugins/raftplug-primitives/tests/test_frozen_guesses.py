@@ -1,6 +1,8 @@
-"""The guesses of 0.9.0 about a shared lock that was lost and acquired again; `shared_locks.py` is their search.
+"""Tests for how 0.9.0 guesses which acquisition a caller means after a shared lock object was lost and reacquired.
 
-These answers are frozen, because programs rely on them.  They are not all right: see `_compat/guesses.py`.
+The guesses are frozen, because programs rely on them.  They are not all right: see `_compat/guesses.py`, which also
+defines *replaced*, *abandoned* and *overtaken*.  A *standing* thread or task is a long-lived worker that was not
+started for one acquisition.  `shared_locks.py` is the seeded search for these guesses.
 """
 
 import asyncio
@@ -33,18 +35,18 @@ from support.waiting import wait_until
 
 
 @pytest.mark.parametrize("first", [0, *(pytest.param(each, marks=pytest.mark.slow) for each in (10, 20, 30))])
-def test_whoever_has_lost_a_lock_never_passes_for_its_next_holder(virtual, first):
+def test_job_that_lost_a_shared_lock_never_acts_as_the_next_holder_in_random_runs(virtual, first):
     for seed in range(first, first + 10):
         run_seed(virtual, seed)
 
 
 @pytest.mark.parametrize("seed", [50, 102, 212, 250, 1053])
-def test_a_job_that_gets_the_lost_lock_of_another_job_passes_for_no_later_holder(virtual, seed):
+def test_job_given_another_jobs_lost_lock_never_acts_as_a_later_holder(virtual, seed):
     run_seed(virtual, seed)
 
 
 @pytest.mark.parametrize("notice", ["is_held", "lost", "release", "extend", None])
-def test_helpers_follow_an_acquirer_that_knows_of_its_loss_and_otherwise_get_the_remedy(virtual, caplog, notice):
+def test_helper_thread_holds_a_reacquired_lock_only_if_the_acquirer_saw_the_loss(virtual, caplog, notice):
     lock = Lock(virtual.client, "leader", ttl=1)
 
     async def is_held():
@@ -70,7 +72,7 @@ def test_helpers_follow_an_acquirer_that_knows_of_its_loss_and_otherwise_get_the
     assert caplog.text.count("its own Lock object") == (not notice)
 
 
-def test_a_pool_that_was_idle_at_the_loss_works_under_the_next_acquisition(client):
+def test_thread_pool_that_was_idle_at_a_lock_loss_holds_the_next_acquisition(client):
     lock = Lock(client, "pool")
     with ThreadPoolExecutor(1) as pool:
         thread = pool.submit(threading.current_thread).result()
@@ -84,7 +86,7 @@ def test_a_pool_that_was_idle_at_the_loss_works_under_the_next_acquisition(clien
 
 @pytest.mark.parametrize("kind", [queue.Queue, queue.SimpleQueue, Inbox])
 @pytest.mark.parametrize("sees_loss", [True, False])
-def test_standing_threads_take_the_next_job_if_they_are_seen_idle_or_one_has_seen_the_loss(client, kind, sees_loss):
+def test_worker_threads_hold_a_reacquired_lock_if_seen_idle_or_one_saw_the_loss(client, kind, sees_loss):
     lock, inboxes, results = Lock(client, f"standing {kind} {sees_loss}", ttl=1), [kind(), kind()], queue.Queue()
 
     def work(inbox):
@@ -109,7 +111,7 @@ def test_standing_threads_take_the_next_job_if_they_are_seen_idle_or_one_has_see
 
 
 @pytest.mark.parametrize("case", ["standing", "started for it", "within its job"])
-def test_of_the_threads_that_wait_for_a_signal_only_a_standing_one_between_jobs_gets_the_next_acquisition(client, case):
+def test_signalled_thread_holds_a_reacquired_lock_only_if_long_lived_and_between_jobs(client, case):
     lock, signal, results = Lock(client, f"signal {case}", ttl=1), threading.Semaphore(0), queue.Queue()
 
     def work():
@@ -131,7 +133,7 @@ def test_of_the_threads_that_wait_for_a_signal_only_a_standing_one_between_jobs_
     assert results.get() == (case == "standing")
 
 
-def test_a_task_at_its_queue_that_has_seen_the_loss_works_under_the_next_acquisition(virtual):
+def test_queue_consumer_task_that_saw_the_lock_loss_holds_the_next_acquisition(virtual):
     lock, jobs, held = AsyncLock(virtual.client, "standing", ttl=1), asyncio.Queue(), []
 
     async def work():
@@ -152,7 +154,7 @@ def test_a_task_at_its_queue_that_has_seen_the_loss_works_under_the_next_acquisi
 
 
 @pytest.mark.parametrize("through", [asyncio.shield, partial(asyncio.wait_for, timeout=5), asyncio.create_task])
-def test_a_standing_task_releases_its_lost_lock_and_not_the_next_one_through_another_task(virtual, through):
+def test_worker_task_releasing_via_a_subtask_does_not_release_the_next_acquisition(virtual, through):
     lock = AsyncLock(virtual.client, "shielded")
 
     async def request():
@@ -171,7 +173,7 @@ def test_a_standing_task_releases_its_lost_lock_and_not_the_next_one_through_ano
 
 
 @pytest.mark.parametrize("kind", [ThreadPoolExecutor, ThreadPool])
-def test_a_job_in_a_pool_that_polls_its_lost_lock_never_gets_the_next_one(client, kind):
+def test_pool_job_that_polls_its_lost_lock_never_holds_the_next_acquisition(client, kind):
     lock, gate, results = Lock(client, f"polled {kind}"), Gate(), queue.Queue()
     with kind(1) as pool:
         submit = pool.apply_async if kind is ThreadPool else pool.submit
@@ -186,7 +188,7 @@ def test_a_job_in_a_pool_that_polls_its_lost_lock_never_gets_the_next_one(client
         assert results.get() == [False] * 3
 
 
-def test_a_standing_thread_gets_the_next_token_at_the_start_of_the_job_after_a_loss(client):
+def test_worker_thread_sees_the_new_token_when_it_starts_its_next_job_after_a_loss(client):
     lock, gate, seen = Lock(client, "rounds", ttl=1), Gate(), []
 
     def work():
@@ -211,7 +213,7 @@ def test_a_standing_thread_gets_the_next_token_at_the_start_of_the_job_after_a_l
 
 
 @pytest.mark.parametrize("is_queued", [True, False])
-def test_a_call_in_a_busy_pool_gets_the_next_lock_only_if_it_was_submitted_after_the_grant(client, is_queued):
+def test_busy_pool_call_releases_a_reacquired_lock_only_if_submitted_after_the_grant(client, is_queued):
     lock, gate = Lock(client, f"busy {is_queued}"), Gate()
     with ThreadPoolExecutor(1) as pool:
         lock.acquire()
@@ -226,7 +228,7 @@ def test_a_call_in_a_busy_pool_gets_the_next_lock_only_if_it_was_submitted_after
 
 
 @pytest.mark.parametrize("case", ["job", "bystander", "item", "released"])
-def test_a_job_does_not_end_what_its_scheduler_has_acquired_after_seeing_the_loss(client, caplog, case):
+def test_stale_jobs_first_release_or_consume_spares_what_its_scheduler_reacquired(client, caplog, case):
     gate = Gate()
     if case == "item":
         shared = LockingQueue(client, "scheduled", ttl=1, renew=False)
@@ -256,7 +258,7 @@ def test_a_job_does_not_end_what_its_scheduler_has_acquired_after_seeing_the_los
     assert caplog.text.count("may still work") == is_refused
 
 
-def test_a_lost_lock_that_an_ended_thread_had_reentered_hides_no_successor(virtual):
+def test_lost_rlock_reentered_by_an_ended_thread_does_not_hide_the_next_token(virtual):
     lock = RLock(virtual.client, "reentered")
     virtual.spawn(lambda: [lock.acquire() for _ in range(3)]).result()
     lock.break_lock()
@@ -264,7 +266,7 @@ def test_a_lost_lock_that_an_ended_thread_had_reentered_hides_no_successor(virtu
         assert virtual.spawn(lambda: lock.token).result() == lock.token
 
 
-def test_a_task_that_releases_its_own_lost_lock_through_another_gets_no_advice(virtual, caplog):
+def test_task_releasing_its_lost_lock_through_shield_logs_no_warning(virtual, caplog):
     lock = AsyncLock(virtual.client, "own")
 
     async def run():
@@ -280,7 +282,7 @@ def test_a_task_that_releases_its_own_lost_lock_through_another_gets_no_advice(v
     assert "may still work" not in caplog.text
 
 
-def test_of_the_replaced_locks_only_those_with_unfinished_jobs_are_remembered(virtual):
+def test_replaced_acquisitions_are_remembered_only_while_their_jobs_are_unfinished(virtual):
     lock = Lock(virtual.client, "aged", ttl=1)
 
     def job():
@@ -301,7 +303,7 @@ def test_of_the_replaced_locks_only_those_with_unfinished_jobs_are_remembered(vi
 
 @pytest.mark.parametrize("is_task", [True, False])
 @pytest.mark.parametrize("case", ["job", "late job", "checks once", "polls", "standing", "started later", "bystander"])
-def test_after_a_lock_was_replaced_only_the_release_of_its_job_counts_for_it(virtual, is_task, case):
+def test_release_after_reacquisition_returns_false_only_for_a_job_of_the_lost_lock(virtual, is_task, case):
     lock = (AsyncLock if is_task else Lock)(virtual.client, "replaced", ttl=1)
 
     async def token():
@@ -331,7 +333,7 @@ def test_after_a_lock_was_replaced_only_the_release_of_its_job_counts_for_it(vir
 
 
 @pytest.mark.parametrize("through", [lambda call: call, asyncio.shield], ids=["directly", "shielded"])
-def test_a_lost_lock_that_nobody_releases_keeps_no_ended_task_alive(virtual, through):
+def test_unreleased_lost_lock_does_not_keep_finished_tasks_alive(virtual, through):
     lock, results = AsyncLock(virtual.client, "unreleased"), weakref.WeakSet()
 
     async def request():
@@ -350,7 +352,7 @@ def test_a_lost_lock_that_nobody_releases_keeps_no_ended_task_alive(virtual, thr
     assert not results
 
 
-def test_a_helper_s_stack_is_read_once_under_a_held_lock(virtual):
+def test_held_lock_inspects_a_helper_threads_stack_only_once(virtual):
     with (
         Lock(virtual.client, "cheap") as lock,
         mock.patch("raftplug_primitives._compat.workers.own_place") as own_place,
@@ -359,7 +361,7 @@ def test_a_helper_s_stack_is_read_once_under_a_held_lock(virtual):
     assert own_place.call_count == 1
 
 
-def test_an_intended_expiry_brings_no_advice(virtual, caplog):
+def test_expiry_of_a_lock_with_renew_false_logs_no_warning(virtual, caplog):
     lock = Lock(virtual.client, "throttle", ttl=1, renew=False)
     for _ in range(2):
         lock.acquire()
@@ -369,7 +371,7 @@ def test_an_intended_expiry_brings_no_advice(virtual, caplog):
     assert "throttle" not in caplog.text
 
 
-def test_one_grant_reads_the_stacks_as_often_for_many_lost_slots_as_for_one(virtual):
+def test_semaphore_acquire_reads_stacks_no_more_often_for_ten_lost_slots_than_for_one(virtual):
     def readings(count):
         slots = Semaphore(virtual.client, f"{count} slots", count, ttl=1)
         for _ in range(count):
@@ -384,7 +386,7 @@ def test_one_grant_reads_the_stacks_as_often_for_many_lost_slots_as_for_one(virt
 
 
 @pytest.mark.parametrize("is_block", [True, False])
-def test_a_holder_keeps_its_lost_lock_after_a_nested_try_has_revealed_the_loss(virtual, is_block):
+def test_holder_keeps_its_lost_token_after_a_nested_acquire_and_release(virtual, is_block):
     lock = Lock(virtual.client, "nested")
 
     def work():
@@ -407,7 +409,7 @@ def test_a_holder_keeps_its_lost_lock_after_a_nested_try_has_revealed_the_loss(v
     assert lock.locked()
 
 
-def test_an_acquirer_that_only_watches_for_a_loss_has_not_seen_one_that_its_next_grant_reveals(virtual):
+def test_job_keeps_its_lost_token_if_the_acquirer_only_registered_a_lost_callback(virtual):
     lock = Lock(virtual.client, "callback")
     lock.acquire()
     token = lock.token
@@ -419,7 +421,7 @@ def test_an_acquirer_that_only_watches_for_a_loss_has_not_seen_one_that_its_next
 
 
 @pytest.mark.parametrize("job_is", ["started for it", "seen at work", "unknown"])
-def test_helpers_get_the_next_lock_once_a_job_of_the_lost_one_has_released_that(virtual, job_is):
+def test_helper_holds_a_reacquired_lock_once_the_thread_started_for_the_old_releases(virtual, job_is):
     lock = Lock(virtual.client, "late")
 
     async def is_held():
@@ -443,7 +445,7 @@ def test_helpers_get_the_next_lock_once_a_job_of_the_lost_one_has_released_that(
 
 
 @pytest.mark.parametrize("is_queued", [True, False])
-def test_a_late_release_in_an_executor_frees_the_helpers_only_if_its_call_ran_at_the_next_grant(client, is_queued):
+def test_executor_helper_holds_a_reacquired_lock_after_a_running_not_a_queued_release(client, is_queued):
     lock, gate, later = Lock(client, f"late call {is_queued}"), Gate(), Gate()
     with ThreadPoolExecutor(2) as pool:
         lock.acquire()
@@ -462,7 +464,7 @@ def test_a_late_release_in_an_executor_frees_the_helpers_only_if_its_call_ran_at
 
 @pytest.mark.parametrize("runs_in", ["thread", "executor"])
 @pytest.mark.parametrize("kind", [queue.Queue, Inbox])
-def test_a_worker_that_waits_at_its_queue_when_a_lock_is_replaced_releases_the_next_one(client, runs_in, kind):
+def test_worker_seen_waiting_at_its_queue_during_reacquisition_releases_the_new_lock(client, runs_in, kind):
     lock, inbox, results = Lock(client, f"follower {runs_in} {kind}", ttl=1), kind(), queue.Queue()
 
     def work():
@@ -480,7 +482,7 @@ def test_a_worker_that_waits_at_its_queue_when_a_lock_is_replaced_releases_the_n
 
 
 @pytest.mark.parametrize("case", ["released", "regained", "regained at once", "regained and released"])
-def test_a_block_ends_quietly_if_it_has_released_or_regained_its_lost_lock(virtual, case):
+def test_with_block_does_not_raise_if_its_lost_lock_was_released_or_reacquired(virtual, case):
     with Lock(virtual.client, "mended", ttl=1) as lock:
         lock.break_lock()
         if case != "regained at once":
@@ -492,7 +494,7 @@ def test_a_block_ends_quietly_if_it_has_released_or_regained_its_lost_lock(virtu
     assert not lock.locked()
 
 
-def test_the_task_of_a_replaced_lock_is_remembered_beyond_the_next_grant(virtual):
+def test_stale_tasks_release_returns_false_even_after_two_reacquisitions(virtual):
     lock = AsyncLock(virtual.client, "slow task", ttl=1)
 
     async def job():
@@ -512,7 +514,7 @@ def test_the_task_of_a_replaced_lock_is_remembered_beyond_the_next_grant(virtual
     assert not virtual.run(run())
 
 
-def test_replaced_locks_with_unfinished_jobs_are_bounded(virtual, monkeypatch):
+def test_number_of_remembered_replaced_acquisitions_is_bounded(virtual, monkeypatch):
     monkeypatch.setattr("raftplug_primitives._compat.guesses._MAX_LOST", 2)
     lock, jobs = Lock(virtual.client, "bounded", ttl=1), []
     for _ in range(5):
@@ -524,7 +526,7 @@ def test_replaced_locks_with_unfinished_jobs_are_bounded(virtual, monkeypatch):
     jobs[-1].result()
 
 
-def test_a_standing_job_is_not_freed_by_a_monitor_that_has_seen_the_loss_elsewhere(virtual):
+def test_stale_job_does_not_hold_a_reacquired_lock_because_a_monitor_saw_the_loss(virtual):
     lock = Lock(virtual.client, "elsewhere", ttl=1)
     job = virtual.spawn(lambda: virtual.sleep(5) or lock.is_held())
     monitor = virtual.spawn(lambda: virtual.sleep(2) or lock.is_held() or virtual.sleep(5))
@@ -536,7 +538,7 @@ def test_a_standing_job_is_not_freed_by_a_monitor_that_has_seen_the_loss_elsewhe
     assert not monitor.result()
 
 
-def test_a_task_keeps_its_lost_lock_through_nested_tries(virtual):
+def test_async_with_raises_lock_lost_despite_nested_acquire_and_release(virtual):
     lock = AsyncLock(virtual.client, "nested task")
 
     async def run():
@@ -551,7 +553,7 @@ def test_a_task_keeps_its_lost_lock_through_nested_tries(virtual):
 
 @pytest.mark.parametrize("has_looked", [True, False])
 @pytest.mark.parametrize("acquirer_ends", [True, False])
-def test_workers_that_have_used_a_lock_keep_it_if_only_the_next_grant_reveals_its_loss(
+def test_worker_that_checked_a_lock_keeps_the_lost_one_if_reacquiring_reveals_the_loss(
     client, has_looked, acquirer_ends
 ):
     lock, inbox, results = Lock(client, f"surprise {has_looked} {acquirer_ends}", ttl=600), queue.Queue(), queue.Queue()
@@ -589,7 +591,7 @@ def overtake(lock, acquirer_ends):
 @pytest.mark.parametrize("runs_in", ["thread", "executor", "pool", "consumer"])
 @pytest.mark.parametrize("begins", ["at once", "late", "late, after other work"])
 @pytest.mark.parametrize("acquirer_ends", [True, False])
-def test_work_that_begins_long_after_a_lock_was_overtaken_may_be_part_of_its_job(
+def test_work_started_after_the_grace_period_does_not_hold_a_reacquired_lock(
     client, caplog, runs_in, begins, acquirer_ends
 ):
     lock, gate = Lock(client, f"{runs_in} {begins} {acquirer_ends}", ttl=3600), Gate()
@@ -625,7 +627,7 @@ def test_work_that_begins_long_after_a_lock_was_overtaken_may_be_part_of_its_job
 
 
 @pytest.mark.parametrize("case", ["at once", "late", "new task", "task of the holder", "loop has closed"])
-def test_a_task_that_begins_work_long_after_a_lock_was_overtaken_needs_to_descend_from_the_holder(virtual, case):
+def test_task_after_the_grace_period_holds_a_reacquired_lock_only_in_holders_context(virtual, case):
     lock, jobs = AsyncLock(virtual.client, "late task", ttl=3), asyncio.Queue()
 
     async def is_held():
@@ -658,9 +660,7 @@ def test_a_task_that_begins_work_long_after_a_lock_was_overtaken_needs_to_descen
 
 
 @pytest.mark.parametrize("acquirer_ends", [True, False])
-def test_an_overtaken_lock_that_nobody_releases_keeps_new_threads_out_only_until_it_is_set_aside(
-    virtual, acquirer_ends
-):
+def test_unreleased_lost_lock_hides_its_successor_from_new_threads_only_temporarily(virtual, acquirer_ends):
     lock = Lock(virtual.client, "set aside", ttl=1)
 
     def acquire():
@@ -680,7 +680,7 @@ def test_an_overtaken_lock_that_nobody_releases_keeps_new_threads_out_only_until
 
 
 @pytest.mark.parametrize("releases", [2, 3])
-def test_overtaken_locks_keep_nobody_out_once_each_acquisition_has_had_a_release(virtual, releases):
+def test_new_thread_can_release_a_lock_once_every_earlier_acquisition_was_released(virtual, releases):
     lock = Lock(virtual.client, "balanced", ttl=30)
     for _ in range(3):
         lock.break_lock()
@@ -693,7 +693,7 @@ def test_overtaken_locks_keep_nobody_out_once_each_acquisition_has_had_a_release
 
 
 @pytest.mark.parametrize(("renew", "grace"), [(True, 10), (False, 7)])
-def test_the_next_job_may_begin_until_a_renewal_or_the_expiry_would_have_reported_the_loss(virtual, renew, grace):
+def test_grace_period_after_reacquisition_lasts_until_the_old_locks_renewal_or_expiry(virtual, renew, grace):
     lock = Lock(virtual.client, "grace", ttl=30, renew=renew)
     lock.acquire()
     virtual.sleep(20.5)
@@ -705,7 +705,7 @@ def test_the_next_job_may_begin_until_a_renewal_or_the_expiry_would_have_reporte
     assert not virtual.spawn(lock.is_held).result()
 
 
-def test_the_time_for_the_next_job_ends_also_while_its_event_loop_is_paused(client):
+def test_grace_period_after_reacquisition_ends_even_while_the_event_loop_is_paused(client):
     lock = AsyncLock(client, "paused loop", ttl=3600)
     with asyncio.Runner() as runner, mock.patch.object(Latecomers, "_take_census") as take_census:
         for _ in range(2):
@@ -716,7 +716,7 @@ def test_the_time_for_the_next_job_ends_also_while_its_event_loop_is_paused(clie
 
 
 @pytest.mark.parametrize("case", ["abandoned", "released", "closed", "in use"])
-def test_stacks_are_read_again_only_for_an_abandoned_lock(virtual, caplog, case):
+def test_stacks_are_inspected_after_the_grace_period_only_for_an_abandoned_lock(virtual, caplog, case):
     lock = Lock(virtual.client, "census", ttl=3)
     lock.acquire()
     lock.break_lock()
@@ -732,7 +732,7 @@ def test_stacks_are_read_again_only_for_an_abandoned_lock(virtual, caplog, case)
 
 
 @pytest.mark.parametrize("is_overtaken", [True, False])
-def test_a_watcher_of_another_s_lost_lock_leaves_it_by_acquiring(virtual, is_overtaken):
+def test_thread_that_polled_a_lost_lock_stops_referring_to_it_after_its_own_acquire(virtual, is_overtaken):
     lock = Lock(virtual.client, "takes over", ttl=3)
 
     def watch():
@@ -748,7 +748,7 @@ def test_a_watcher_of_another_s_lost_lock_leaves_it_by_acquiring(virtual, is_ove
 
 
 @pytest.mark.parametrize("reads_token", [True, False])
-def test_a_poller_that_has_read_the_token_of_an_ended_request_is_its_job_and_no_monitor(virtual, reads_token):
+def test_poller_stays_with_a_lost_lock_only_if_it_has_read_that_locks_token(virtual, reads_token):
     lock = Lock(virtual.client, "claimed", ttl=1)
 
     def poll():
@@ -765,7 +765,7 @@ def test_a_poller_that_has_read_the_token_of_an_ended_request_is_its_job_and_no_
     assert poller.result() == [False, not reads_token]
 
 
-def test_a_standing_job_that_polls_its_lost_lock_before_the_next_grant_does_not_release_the_next(virtual):
+def test_job_that_polled_its_lost_lock_before_reacquisition_cannot_release_the_new_one(virtual):
     lock = Lock(virtual.client, "early polls", ttl=1)
 
     def job():
@@ -787,7 +787,7 @@ def test_a_standing_job_that_polls_its_lost_lock_before_the_next_grant_does_not_
 
 
 @pytest.mark.parametrize("backlog", [0, 30])
-def test_the_program_s_callbacks_give_late_work_no_access_to_the_next_lock(virtual, backlog):
+def test_client_callbacks_do_not_let_late_work_hold_a_reacquired_lock(virtual, backlog):
     lock, held = Lock(virtual.client, "callbacks", ttl=3), []
     for _ in range(2):
         lock.break_lock()
@@ -804,7 +804,7 @@ def test_the_program_s_callbacks_give_late_work_no_access_to_the_next_lock(virtu
 
 
 @pytest.mark.parametrize("is_within_job", [True, False])
-def test_a_task_that_waits_at_its_queue_with_a_timeout_takes_the_next_job(virtual, is_within_job):
+def test_task_in_wait_for_on_its_queue_releases_a_reacquired_lock_unless_within_a_job(virtual, is_within_job):
     lock, jobs = AsyncLock(virtual.client, "timed wait", ttl=1), asyncio.Queue()
 
     async def job():
@@ -826,7 +826,7 @@ def test_a_task_that_waits_at_its_queue_with_a_timeout_takes_the_next_job(virtua
 
 
 @pytest.mark.parametrize("is_released", [True, False])
-def test_a_lost_item_does_not_keep_an_older_loop_in_a_pool_from_the_next_one(client, is_released):
+def test_older_pool_call_can_consume_the_next_locking_queue_item_after_one_was_lost(client, is_released):
     items, gate = LockingQueue(client, f"older {is_released}", ttl=1, renew=False), Gate()
     items.put("a")
     with ThreadPoolExecutor(1) as pool:
@@ -842,7 +842,7 @@ def test_a_lost_item_does_not_keep_an_older_loop_in_a_pool_from_the_next_one(cli
 
 
 @pytest.mark.parametrize("is_released", [True, False])
-def test_a_watcher_of_lost_finds_the_next_acquisition(virtual, is_released):
+def test_thread_that_polls_lock_lost_moves_on_to_the_next_acquisition(virtual, is_released):
     lock = Lock(virtual.client, "watched")
 
     async def is_lost():
@@ -865,7 +865,7 @@ def test_a_watcher_of_lost_finds_the_next_acquisition(virtual, is_released):
 
 
 @pytest.mark.parametrize("is_task", [True, False])
-def test_a_standing_worker_that_only_reads_its_lost_token_keeps_it(virtual, is_task):
+def test_worker_that_only_reads_the_token_keeps_the_lost_token_after_reacquisition(virtual, is_task):
     lock = AsyncLock(virtual.client, "writes")
 
     async def token():
@@ -884,7 +884,7 @@ def test_a_standing_worker_that_only_reads_its_lost_token_keeps_it(virtual, is_t
 
 
 @pytest.mark.parametrize("is_consumer", [True, False])
-def test_a_task_that_was_started_under_a_lost_lock_leaves_it_only_for_the_next_job_of_its_queue(virtual, is_consumer):
+def test_task_started_under_a_lost_lock_holds_the_next_only_if_it_consumes_a_queue(virtual, is_consumer):
     lock, jobs, held = AsyncLock(virtual.client, "dedicated", ttl=1), asyncio.Queue(), []
 
     async def work():
@@ -907,7 +907,7 @@ def test_a_task_that_was_started_under_a_lost_lock_leaves_it_only_for_the_next_j
     assert held == [False, is_consumer]
 
 
-def test_a_failed_acquire_leaves_the_lost_lock_of_an_ended_thread_only_to_those_who_run_already(virtual):
+def test_after_a_failed_acquire_only_already_running_threads_see_the_lost_token(virtual):
     lock = Lock(virtual.client, "cleared", ttl=1)
     job = virtual.spawn(lambda: (virtual.sleep(5), token_of(lock))[1])
     token = virtual.spawn(lambda: lock.acquire() and lock.token).result()
@@ -920,7 +920,7 @@ def test_a_failed_acquire_leaves_the_lost_lock_of_an_ended_thread_only_to_those_
 
 
 @pytest.mark.parametrize("kind", [queue.Queue, queue.SimpleQueue])
-def test_a_thread_that_the_first_request_has_started_serves_later_ones_from_its_queue(client, kind):
+def test_queue_worker_started_under_a_released_lost_lock_can_release_the_next_one(client, kind):
     lock, jobs = Lock(client, f"lazy {kind}"), kind()
     lock.acquire()
     worker = started(lambda: lock.token and jobs.get()())
@@ -934,7 +934,7 @@ def test_a_thread_that_the_first_request_has_started_serves_later_ones_from_its_
 
 
 @pytest.mark.parametrize("case", ["semaphore", "released by another"])
-def test_a_thread_is_not_taken_for_a_job_where_another_caller_may_have_started_it(client, case):
+def test_helper_releases_the_next_acquisition_if_another_caller_may_have_started_it(client, case):
     lock, gate = Semaphore(client, case, 2 if case == "semaphore" else 1), Gate()
     lock.acquire()
     helper = started(lambda: (lock.token, gate(), lock.release()))
@@ -947,7 +947,7 @@ def test_a_thread_is_not_taken_for_a_job_where_another_caller_may_have_started_i
     assert not lock.holders()
 
 
-def test_a_thread_that_was_started_for_a_lost_lock_is_not_freed_by_what_its_sibling_has_seen(client):
+def test_thread_started_under_a_lost_lock_holds_the_next_only_if_it_saw_the_loss_itself(client):
     lock, inboxes, held = Lock(client, "siblings", ttl=1), [queue.Queue(), queue.Queue()], queue.Queue()
 
     def consume(inbox):
@@ -968,7 +968,7 @@ def test_a_thread_that_was_started_for_a_lost_lock_is_not_freed_by_what_its_sibl
 
 
 @pytest.mark.parametrize("losses", [0, 3])
-def test_a_call_that_fails_under_a_lock_frees_its_arguments_at_once(client, request, losses):
+def test_executor_call_that_raises_under_a_lock_frees_its_arguments_without_gc(client, request, losses):
     other, gate = Lock(client, f"beside {losses}", ttl=3600), Gate()
 
     def job(_):
@@ -993,7 +993,7 @@ def test_a_call_that_fails_under_a_lock_frees_its_arguments_at_once(client, requ
 
 
 @pytest.mark.parametrize("is_idle", [True, False])
-def test_a_standing_task_that_has_seen_the_loss_finds_the_lock_in_its_next_round(virtual, is_idle):
+def test_looping_task_that_saw_the_loss_holds_the_reacquired_lock_in_its_next_round(virtual, is_idle):
     lock, signal, held = AsyncLock(virtual.client, "standing", ttl=1), asyncio.Event(), []
 
     async def work():
@@ -1017,7 +1017,7 @@ def test_a_standing_task_that_has_seen_the_loss_finds_the_lock_in_its_next_round
 
 
 @pytest.mark.parametrize("is_lost", [True, False])
-def test_an_unknown_reader_of_a_token_gets_the_remedy_once_after_a_lost_lock_was_released(client, caplog, is_lost):
+def test_token_read_by_an_unrelated_thread_warns_once_after_a_lost_lock_was_released(client, caplog, is_lost):
     lock = Lock(client, f"unknown {is_lost}")
     lock.acquire()
     if is_lost:
@@ -1030,7 +1030,7 @@ def test_an_unknown_reader_of_a_token_gets_the_remedy_once_after_a_lost_lock_was
     assert caplog.text.count("a new Lock") == is_lost
 
 
-def test_a_wait_at_a_queue_within_a_job_is_not_a_wait_for_the_next_job():
+def test_consumers_among_ignores_a_queue_get_that_is_nested_inside_a_job():
     connections = queue.Queue()
 
     def job():
@@ -1044,7 +1044,7 @@ def test_a_wait_at_a_queue_within_a_job_is_not_a_wait_for_the_next_job():
 
 
 @pytest.mark.parametrize("is_enabled", [True, False])
-def test_reading_stacks_runs_no_finalizer_and_leaves_the_collector_as_it_was(monkeypatch, request, is_enabled):
+def test_stack_inspection_disables_gc_before_3_12_and_restores_its_state(monkeypatch, request, is_enabled):
     states = []
     monkeypatch.setattr(sys, "_current_frames", lambda: states.append(gc.isenabled()) or {})
     request.addfinalizer(gc.enable if gc.isenabled() else gc.disable)
@@ -1057,7 +1057,7 @@ def test_reading_stacks_runs_no_finalizer_and_leaves_the_collector_as_it_was(mon
 
 
 @pytest.mark.parametrize("looks", [True, False])
-def test_the_main_thread_releases_what_a_periodic_job_has_regained(virtual, looks):
+def test_main_thread_can_release_a_lock_that_a_periodic_job_reacquired(virtual, looks):
     lock = Lock(virtual.client, "reports", ttl=1)
     for _ in range(2):
         lock.break_lock()
@@ -1067,7 +1067,7 @@ def test_the_main_thread_releases_what_a_periodic_job_has_regained(virtual, look
 
 
 @pytest.mark.slow
-def test_acquisitions_that_nobody_releases_are_bounded(virtual):
+def test_number_of_remembered_unreleased_acquisitions_is_bounded(virtual):
     lock = AsyncLock(virtual.client, "throttle", ttl=1, renew=False)
     for _ in range(70):
         assert virtual.run(lock.acquire())
@@ -1076,7 +1076,7 @@ def test_acquisitions_that_nobody_releases_are_bounded(virtual):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", [Lock, AsyncLock])
-def test_a_periodic_job_whose_ticks_share_a_lock_goes_on_after_a_loss(virtual, kind):
+def test_periodic_job_that_shares_a_lock_between_ticks_reacquires_it_after_a_loss(virtual, kind):
     lock = kind(virtual.client, "reports", ttl=1)
 
     async def async_tick():

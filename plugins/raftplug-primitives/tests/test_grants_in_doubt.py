@@ -1,4 +1,4 @@
-"""A lock or a lease counts as held only while that is certain, and its errors say what has taken effect."""
+"""Tests that a lock or lease counts as held only while that is certain, and that errors report what was executed."""
 
 import math
 from types import SimpleNamespace
@@ -23,14 +23,14 @@ def delay_answers(monkeypatch, client, seconds):
     monkeypatch.setattr(client, "propose_async", delayed)
 
 
-def test_a_lease_whose_grant_arrives_after_its_end_is_not_obtained(virtual, monkeypatch):
+def test_lease_obtain_returns_false_if_the_grant_arrives_after_the_ttl(virtual, monkeypatch):
     lease = Lease(virtual.client, "late", 1)
     delay_answers(monkeypatch, virtual.client, 2)
     assert not lease.obtain() and not lease.is_held()
 
 
 @pytest.mark.parametrize("end", [Lease.release, Lease.obtain])
-def test_a_lease_is_not_held_after_a_call_that_may_have_ended_it(virtual, monkeypatch, end):
+def test_lease_is_not_held_after_a_call_with_unknown_outcome_may_have_ended_it(virtual, monkeypatch, end):
     lease = Lease(virtual.client, "shared", 60)
     assert lease.obtain()
     unanswered = Future()
@@ -43,13 +43,13 @@ def test_a_lease_is_not_held_after_a_call_that_may_have_ended_it(virtual, monkey
 
 
 @pytest.mark.parametrize(("cluster_id", "deadline"), [("one", -math.inf), (None, -math.inf), ("other", 60)])
-def test_a_release_under_way_voids_a_later_claim_unless_its_cluster_is_another(cluster_id, deadline):
+def test_in_flight_lease_release_voids_a_later_claim_unless_in_another_cluster(cluster_id, deadline):
     releasing, obtaining = (SimpleNamespace(group="g", cluster_id=id) for id in (cluster_id, "one"))
     with changing(releasing, 1, -math.inf), changing(obtaining, 1, 60) as claim:
         assert claim.deadline == deadline
 
 
-def test_an_extension_that_is_confirmed_too_late_was_executed_but_regains_nothing(virtual, monkeypatch):
+def test_extend_confirmed_after_expiry_raises_lock_lost_marked_as_executed(virtual, monkeypatch):
     lock = Lock(virtual.client, "late", ttl=1, renew=False)
     assert lock.acquire()
     with monkeypatch.context() as outage:
@@ -60,7 +60,7 @@ def test_an_extension_that_is_confirmed_too_late_was_executed_but_regains_nothin
 
 
 @pytest.mark.parametrize("call", [RLock.acquire, RLock.extend])
-def test_an_expired_lock_is_neither_entered_again_nor_extended(virtual, call):
+def test_expired_rlock_raises_lock_lost_on_acquire_and_extend(virtual, call):
     lock = RLock(virtual.client, "expired", ttl=1, renew=False)
     assert lock.acquire()
     virtual.sleep(2)

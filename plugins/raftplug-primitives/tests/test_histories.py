@@ -1,4 +1,4 @@
-"""What clients see while nodes, clients, messages, clocks and processes fail.  Both programs run longer on demand."""
+"""Short runs of the fault-injection programs `histories.py` and `real_processes.py`, which run longer as scripts."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ import real_processes
 @pytest.mark.slow
 @pytest.mark.sim
 @pytest.mark.parametrize("seed", range(4))
-def test_all_primitives_keep_their_promises_under_faults(seed: int) -> None:
+def test_primitives_keep_their_invariants_under_simulated_faults(seed: int) -> None:
     history = histories.History(seed)
     history.run(seconds=12)
     assert history.grants and history.consumed and history.sums
@@ -25,6 +25,6 @@ def test_all_primitives_keep_their_promises_under_faults(seed: int) -> None:
 @pytest.mark.server
 @pytest.mark.process
 @pytest.mark.slow
-def test_a_resource_refuses_no_process_that_holds_its_lock() -> None:
+def test_fencing_rejects_only_stale_holders_and_loses_no_update_with_real_processes() -> None:
     outcome = real_processes.run(seconds=5)
     assert not outcome.violations and outcome.refused, outcome

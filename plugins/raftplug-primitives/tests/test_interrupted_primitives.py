@@ -1,4 +1,7 @@
-"""A call that a signal's exception ends, at any function entry, leaves nothing behind and harms no later call."""
+"""Tests that a call interrupted by a signal handler's exception leaves nothing behind and does not harm later calls.
+
+`attempts` raises the exception at each function entry in turn.
+"""
 
 import pytest
 from raftplug_primitives import (
@@ -26,7 +29,7 @@ from support.interruptions import TimeLimit, attempts
 
 TTL = 3
 
-# How to make one, and the methods that take it and give it back.
+# For each primitive: its constructor, and the names of its methods to acquire and to release.
 RESOURCES = {
     "Lock": (Lock, "acquire", "release"),
     "RLock": (RLock, "acquire", "release"),
@@ -53,12 +56,12 @@ def tickets(resource):
 
 
 def has_begun(attempt):
-    """A signal at the very entry of the outermost function comes before the call."""
+    """Whether the call had started.  A signal at the very entry of the outermost function precedes the call."""
     return not (attempt.place or "").startswith("guarded.")
 
 
 def settles(cluster, resource, count):
-    """It has so many tickets well before one could expire, and renews no others."""
+    """Wait for `count` tickets, well before any could expire.  Return whether the client tracks no others."""
     cluster.wait_until(lambda: tickets(resource) == count, TTL / 3)
     return len(resource._keepalive._holds) == count and not resource._blocks and not resource._waiting
 
@@ -73,7 +76,7 @@ def made(cluster, name):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", EVERY)
-def test_an_interrupted_acquisition_is_taken_back_and_an_interrupted_release_is_completed(cluster, name):
+def test_interrupted_acquire_is_rolled_back_and_interrupted_release_is_completed(cluster, name):
     resource, take, give = made(cluster, name)
     for attempt in attempts([TimeLimit]):
         with attempt:
@@ -86,7 +89,7 @@ def test_an_interrupted_acquisition_is_taken_back_and_an_interrupted_release_is_
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", [Lock, Election])
-def test_an_interrupted_block_ends(cluster, kind):
+def test_interrupted_with_block_releases_the_lock(cluster, kind):
     lock = kind(cluster.client, "a", ttl=TTL)
     for attempt in attempts():
         with attempt, lock:
@@ -98,7 +101,7 @@ def test_an_interrupted_block_ends(cluster, kind):
 
 
 @pytest.mark.slow
-def test_an_interrupted_inner_block_leaves_the_depth_of_a_reentrant_lock(cluster):
+def test_interrupted_inner_with_block_preserves_the_rlock_depth(cluster):
     lock = RLock(cluster.client, "a", ttl=TTL)
     for attempt in attempts([TimeLimit]):
         with lock:
@@ -113,7 +116,7 @@ def test_an_interrupted_inner_block_leaves_the_depth_of_a_reentrant_lock(cluster
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_granted", [True, False])
-def test_an_interrupted_waiter_leaves_the_queue(cluster, is_granted):
+def test_interrupted_campaign_leaves_no_ticket_in_the_election(cluster, is_granted):
     holder, waiter = (Election(cluster.client, "a", ttl=TTL) for _ in range(2))
     for attempt in attempts([TimeLimit]):
         assert holder.campaign()
@@ -126,7 +129,7 @@ def test_an_interrupted_waiter_leaves_the_queue(cluster, is_granted):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", [TimeLimit, KeyboardInterrupt])
-def test_an_interrupted_get_neither_loses_nor_repeats_an_item(cluster, kind):
+def test_interrupted_queue_get_neither_loses_nor_duplicates_an_item(cluster, kind):
     queue, held = Queue(cluster.client, "a"), LockingQueue(cluster.client, "a")
     queue.put_all(["first", "second"])
     for attempt in attempts([kind]):
@@ -137,7 +140,7 @@ def test_an_interrupted_get_neither_loses_nor_repeats_an_item(cluster, kind):
 
 
 @pytest.mark.slow
-def test_an_interrupted_consume_is_completed(cluster):
+def test_interrupted_locking_queue_consume_is_completed(cluster):
     queue = LockingQueue(cluster.client, "a", ttl=TTL)
     for attempt in attempts([TimeLimit]):
         queue.put(attempt.number)
@@ -159,7 +162,7 @@ def test_an_interrupted_observer_skips_no_state(cluster):
         assert attempt.place is None or next(states) == attempt.number, attempt
 
 
-# Calls that can be repeated, and what they return.
+# Repeatable calls: the class, the call, and its expected result.
 REPEATABLE = {
     "Lease": (Lease, lambda it: it.obtain() and it.release(), True),
     "Counter": (Counter, lambda it: it.add(2) - it.add(-2), 2),
@@ -172,7 +175,7 @@ REPEATABLE = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", REPEATABLE)
-def test_an_interrupted_call_harms_no_later_one(cluster, name):
+def test_interrupted_primitive_call_does_not_affect_the_next_call(cluster, name):
     kind, call, expected = REPEATABLE[name]
     it = kind(cluster.client, "a")
     call(it)
@@ -184,7 +187,7 @@ def test_an_interrupted_call_harms_no_later_one(cluster, name):
 
 
 @pytest.mark.slow
-def test_an_interrupted_block_of_tooz_ends(cluster):
+def test_interrupted_with_block_releases_a_tooz_lock(cluster):
     coordination = pytest.importorskip("tooz.coordination")
     coordinator = coordination.get_coordinator("raftplug+redis://unused", b"member")
     coordinator._client, coordinator._process = cluster.client, process_identity()

@@ -1,4 +1,4 @@
-"""An elected job in a daemon thread, and the ways in which its process ends."""
+"""Tests for how process exit waits for `Election.keep_running` jobs that run in daemon threads."""
 
 import subprocess
 import sys
@@ -54,24 +54,24 @@ def run(ending="", target="in_thread", step_s=0.3, ttl=30):
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("ending", ENDINGS)
 @pytest.mark.parametrize("target", ["in_thread", "in_loop"])
-def test_a_job_finishes_its_step_before_another_can_lead(ending, target):
+def test_elected_job_finishes_its_step_before_exit_or_close_releases_the_election(ending, target):
     ended = run(ending, target)
     assert ended.stdout == "still elected: True\n", ended.stderr
 
 
 @pytest.mark.process
-def test_a_job_ends_before_a_client_closes_that_was_opened_after_its_start():
+def test_elected_job_finishes_before_a_later_registered_exit_hook_closes_a_client():
     ended = run("from raftplug.kit.closing import at_exit; at_exit(three.client.close)")
     assert ended.stdout == "still elected: True\n", ended.stderr
 
 
 @pytest.mark.process
 @pytest.mark.slow
-def test_the_exit_waits_only_for_one_ttl():
+def test_exit_waits_at_most_one_ttl_for_an_elected_job():
     assert "has not ended within 2 s" in run(step_s=3600, ttl=2).stderr
 
 
-def test_a_job_that_calls_sys_exit_is_logged_and_starts_again_if_it_failed_in_the_background(virtual, caplog):
+def test_keep_running_logs_and_restarts_a_background_job_that_calls_sys_exit_1(virtual, caplog):
     election = Election(virtual.client, "job")
     with pytest.raises(SystemExit):
         election.keep_running(lambda stop: sys.exit(1))
@@ -83,7 +83,7 @@ def test_a_job_that_calls_sys_exit_is_logged_and_starts_again_if_it_failed_in_th
 
 
 def start_job(virtual, client, name, ttl, last_step_s):
-    """Run an elected job that goes on for so long after it is told to stop.  Returns the list that it appends to."""
+    """Start an elected job that needs `last_step_s` seconds to stop.  Return the list in which it records its steps."""
     steps = []
 
     def job(stop):
@@ -105,7 +105,7 @@ def seconds_of_exit(virtual):
 
 @pytest.mark.parametrize("ttls", [[10], [10, 60], [60, 10]], ids=str)
 @pytest.mark.parametrize("fault", ["closed", "outage"])
-def test_the_exit_ends_with_the_first_lease_that_nobody_renews(virtual, caplog, ttls, fault):
+def test_exit_stops_waiting_for_jobs_when_the_first_unrenewed_lease_expires(virtual, caplog, ttls, fault):
     client = Client(virtual.url)
     for ttl in ttls:
         start_job(virtual, client, f"job {ttl}", ttl, last_step_s=100)
@@ -120,7 +120,7 @@ def test_the_exit_ends_with_the_first_lease_that_nobody_renews(virtual, caplog, 
 
     began = virtual.now()
     client.close()
-    assert virtual.now() - began < 1  # Nor does it wait for releases that cannot arrive.
+    assert virtual.now() - began < 1  # `close` does not wait for releases that cannot arrive either.
 
 
 @pytest.mark.parametrize("is_closed", [False, True])
@@ -128,14 +128,14 @@ def test_the_exit_does_not_wait_for_a_job_whose_election_was_broken(virtual, is_
     with Client(virtual.url) as client:
         start_job(virtual, client, "job", 30, last_step_s=100)
         Election(virtual.client, "job").break_lock()
-        virtual.sleep(11)  # The next renewal reports it.
+        virtual.sleep(11)  # The next renewal reports the loss.
         if is_closed:
             client.close()
         assert seconds_of_exit(virtual) == 0
 
 
 @pytest.mark.parametrize(("is_closed", "short_step_s"), [(True, 1), (False, 1), (False, 100)])
-def test_a_short_lease_cuts_off_no_other_job_if_it_is_renewed_or_its_job_has_ended(virtual, is_closed, short_step_s):
+def test_exit_waits_for_a_long_job_if_a_shorter_lease_is_renewed_or_its_job_ended(virtual, is_closed, short_step_s):
     with Client(virtual.url) as client:
         start_job(virtual, client, "short", 5, short_step_s)
         steps = start_job(virtual, client, "long", 60, last_step_s=20)
@@ -145,14 +145,14 @@ def test_a_short_lease_cuts_off_no_other_job_if_it_is_renewed_or_its_job_has_end
         assert steps == ["begun", "ended"]
 
 
-def test_a_job_that_outlasts_its_renewed_lease_is_released_with_its_client(virtual):
+def test_election_of_a_job_that_outlasts_the_exit_wait_is_released_on_client_close(virtual):
     with Client(virtual.url) as client:
         start_job(virtual, client, "job", 10, last_step_s=100)
         assert seconds_of_exit(virtual) == pytest.approx(10, abs=0.1)
     assert not Election(virtual.client, "job").locked()
 
 
-def test_a_job_that_is_cut_off_for_another_s_loss_is_told_why_and_released(virtual, caplog):
+def test_exit_abandons_a_healthy_job_with_a_warning_if_another_jobs_election_was_lost(virtual, caplog):
     with Client(virtual.url) as client:
         start_job(virtual, client, "broken", 5, last_step_s=100)
         start_job(virtual, client, "healthy", 60, last_step_s=100)

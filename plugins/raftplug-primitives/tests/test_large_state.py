@@ -1,4 +1,4 @@
-"""A full state refuses only growth, and a large one is read back whole."""
+"""Tests for a large `Primitives` state: the `max_state_bytes` quota, paged reads, snapshots, size and digest."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ class State:
         )
 
 
-def test_a_state_above_its_quota_can_be_emptied():
+def test_state_above_its_quota_rejects_growth_but_can_be_emptied():
     state = State()
     state.acquire(1)
     state.store({"k": "long"})
@@ -60,7 +60,7 @@ def test_a_state_above_its_quota_can_be_emptied():
     assert state.machine.state_sizes()["state"] == 0
 
 
-def test_every_primitive_raises_the_quota_as_its_own_error(tmp_path):
+def test_primitives_raise_quota_exceeded_when_the_state_is_full(tmp_path):
     url, options = f"memory://{tmp_path.name}", {"state_machine": Primitives(), "settings": Settings(max_state_bytes=1)}
     with Node("n1", peers=["n1"], url=url, data_dir=tmp_path / "n1", bootstrap=True, **options), Client(url) as client:
         for grow in (
@@ -75,7 +75,7 @@ def test_every_primitive_raises_the_quota_as_its_own_error(tmp_path):
 
 
 @pytest.mark.parametrize("clears", [False, True])
-def test_removing_many_items_hashes_none(clears):
+def test_clearing_a_map_or_releasing_its_owner_hashes_no_items(clears):
     state = State()
     state.acquire(1)
     state.store(dict.fromkeys(range(100)), owner=1)
@@ -85,7 +85,7 @@ def test_removing_many_items_hashes_none(clears):
     assert (state.machine.digest(), state.machine.size()) == (Primitives().digest(), 0)
 
 
-def test_pages_show_one_moment_and_an_abandoned_listing_is_dropped(monkeypatch):
+def test_map_pages_show_one_point_in_time_and_an_abandoned_listing_is_dropped(monkeypatch):
     monkeypatch.setattr(pages, "_PAGE_ROWS", 1)
     monkeypatch.setattr(pages, "_KEPT_BYTES", 1000)
     state = State()
@@ -99,7 +99,7 @@ def test_pages_show_one_moment_and_an_abandoned_listing_is_dropped(monkeypatch):
 
 
 @pytest.mark.slow
-def test_a_map_larger_than_a_reply_is_read_observed_and_replaced(client):
+def test_map_larger_than_one_response_can_be_copied_observed_and_updated(client):
     large, expected = Map(client, "large"), dict.fromkeys(range(12), "v" * 800_000)
     for key, value in expected.items():
         large[key] = value
@@ -108,7 +108,7 @@ def test_a_map_larger_than_a_reply_is_read_observed_and_replaced(client):
     assert large.copy() == dict.fromkeys(expected)
 
 
-def test_a_listing_that_is_gone_is_read_again(client, monkeypatch):
+def test_map_copy_starts_over_if_the_node_dropped_its_paged_listing(client, monkeypatch):
     monkeypatch.setattr(pages, "_PAGE_ROWS", 1)
     page, losses = pages.Pages.page, [None]
     monkeypatch.setattr(pages.Pages, "page", lambda *given: losses.pop() if given[3] and losses else page(*given))
@@ -116,7 +116,7 @@ def test_a_listing_that_is_gone_is_read_again(client, monkeypatch):
     assert Map(client, "again").copy() == {1: 1, 2: 2} and not losses
 
 
-def test_a_node_without_pages_is_read_and_observed(client):
+def test_map_copy_and_observe_work_with_a_node_that_lacks_paging(client):
     with patch.object(Primitives, "_ask_page", side_effect=ValueError):
         old = Map(client, "old")
         seen = old.observe()
@@ -124,7 +124,7 @@ def test_a_node_without_pages_is_read_and_observed(client):
         assert [next(seen), next(seen), old.copy()] == [{}, {1: 1}, {1: 1}]
 
 
-def test_a_stream_that_ends_between_records_is_refused():
+def test_load_snapshot_rejects_a_stream_truncated_between_records():
     state = State()
     state.acquire(1)
     state.store({1: 1, 2: 2})
@@ -134,7 +134,7 @@ def test_a_stream_that_ends_between_records_is_refused():
             Primitives().load_snapshot(1, 1, packed(records[:count]))
 
 
-def test_a_short_lived_ticket_is_counted_but_never_hashed():
+def test_short_lived_ticket_counts_towards_the_size_but_is_never_hashed():
     state = State()
     with patch("raftplug.kit.state.hash_of", side_effect=AssertionError):
         state.acquire(1, "lock")
@@ -144,7 +144,7 @@ def test_a_short_lived_ticket_is_counted_but_never_hashed():
 
 
 @pytest.mark.slow
-def test_the_running_size_and_digest_equal_those_of_a_loaded_snapshot():
+def test_incremental_size_and_digest_equal_those_of_a_loaded_snapshot():
     state, random, loaded = State(), Random(0), Primitives()
     both = {"op": "store", "name": "a", "expect": [], "put": [["x", 1], ["x", "b"]], "remove": ["x"], "owner": None}
     for step in range(600):

@@ -1,4 +1,4 @@
-"""`raftplug lock run`: no process of the job outlives the lock."""
+"""Tests for `raftplug lock run`, above all that no process of the job outlives the lock."""
 
 import os
 import signal
@@ -57,7 +57,7 @@ def run(url, lock):
     ids=["killed", "stopped", "terminated", "exited"],
 )
 @pytest.mark.every_commit
-def test_the_whole_job_has_ended_when_the_next_holder_gets_the_lock(run, lock, number, job, code):
+def test_lock_run_job_processes_have_ended_before_the_next_holder_gets_the_lock(run, lock, number, job, code):
     runner = run("--ttl", "3s", "--", "sh", "-c", job)
     worker = int(runner.stdout.readline())
     runner.send_signal(number)
@@ -67,14 +67,14 @@ def test_the_whole_job_has_ended_when_the_next_holder_gets_the_lock(run, lock, n
     assert runner.wait(PATIENCE_S) == code
 
 
-def test_a_broken_lock_ends_the_whole_job(run, lock):
+def test_lock_run_kills_all_job_processes_when_the_lock_is_broken(run, lock):
     runner = run("--ttl", "3s", "--", "sh", "-c", STUBBORN)
     assert runner.stdout.readline() and lock.break_lock()
     assert "was lost" in runner.communicate(timeout=PATIENCE_S)[1]  # The worker has closed the pipes too.
     assert runner.returncode == 1
 
 
-def test_a_terminated_waiter_withdraws_its_ticket(run, lock):
+def test_lock_run_withdraws_its_ticket_on_sigterm_while_waiting(run, lock):
     with lock:
         runner = run("--ttl", "1h", "true")
         wait_until(lambda: len(lock.contenders()) == 2, "it waits")
@@ -82,7 +82,7 @@ def test_a_terminated_waiter_withdraws_its_ticket(run, lock):
         assert runner.wait(PATIENCE_S) == 143 and len(lock.contenders()) == 1
 
 
-def test_hold_at_least_keeps_out_a_late_host(run):
+def test_hold_at_least_keeps_the_lock_after_the_command_has_exited(run):
     assert run("./missing").wait(PATIENCE_S) == 127
     assert run("--hold-at-least", "1h", "--ttl", "2", "true").wait(PATIENCE_S) == 0
     assert run("--wait", "2500ms", "--conflict-exit-code", "75", "true").wait(PATIENCE_S) == 75

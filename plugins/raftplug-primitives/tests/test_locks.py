@@ -1,4 +1,4 @@
-"""Locks over three real nodes: one holder at a time, in order, who knows when it is none any more."""
+"""Tests for locks, semaphores, elections, groups, double barriers and counters on three nodes."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def other(cluster: ThreeNodes) -> Iterator[Client]:
 
 
 class Resource:
-    """What a lock protects: it refuses a token that is lower than one that it has seen."""
+    """A resource with fencing: it rejects a token that is lower than the highest token it has seen."""
 
     def __init__(self) -> None:
         self.highest = 0
@@ -55,7 +55,7 @@ class Resource:
         self.written.append(text)
 
 
-def test_a_lock_is_held_within_its_block_and_tokens_rise(client: Client) -> None:
+def test_lock_is_held_inside_its_with_block_and_tokens_increase(client: Client) -> None:
     lock = Lock(client, "block")
     tokens = []
     for _ in range(2):
@@ -71,7 +71,7 @@ def test_a_lock_is_held_within_its_block_and_tokens_rise(client: Client) -> None
 
 
 @pytest.mark.slow
-def test_a_try_that_fails_names_the_holder_and_leaves_nothing(
+def test_failed_acquire_names_the_holder_and_leaves_no_ticket(
     virtual: VirtualCluster, client: Client, other: Client
 ) -> None:
     with Lock(client, "try", holder="worker 1"):
@@ -85,7 +85,7 @@ def test_a_try_that_fails_names_the_holder_and_leaves_nothing(
         pass
 
 
-def test_clients_get_a_lock_in_the_order_in_which_they_asked(virtual: VirtualCluster, client: Client) -> None:
+def test_lock_is_granted_in_request_order(virtual: VirtualCluster, client: Client) -> None:
     order: list[int] = []
 
     def work(number: int) -> None:
@@ -102,7 +102,7 @@ def test_clients_get_a_lock_in_the_order_in_which_they_asked(virtual: VirtualClu
     assert order == sorted(order)
 
 
-def test_a_lock_that_is_renewed_outlives_its_ttl_and_one_that_is_not_is_lost(
+def test_renewed_lock_outlives_its_ttl_and_an_unrenewed_lock_is_lost(
     virtual: VirtualCluster, client: Client, other: Client
 ) -> None:
     renewed, left = Lock(client, "renewed", ttl=1), Lock(client, "left", ttl=1, renew=False)
@@ -136,7 +136,9 @@ def test_a_lock_may_be_released_within_its_block(client: Client) -> None:
 
 
 @pytest.mark.slow
-def test_a_broken_lock_is_lost_soon(virtual: VirtualCluster, client: Client, other: Client) -> None:
+def test_holder_learns_within_the_ttl_that_its_lock_was_broken(
+    virtual: VirtualCluster, client: Client, other: Client
+) -> None:
     lock = Lock(client, "broken", ttl=1)
 
     def use() -> None:
@@ -162,7 +164,7 @@ def test_only_an_rlock_is_reentrant(client: Client) -> None:
     assert Lock(client, "one").contenders() == []
 
 
-def test_readers_share_and_slots_are_counted(client: Client) -> None:
+def test_read_locks_are_shared_but_exclude_writers_and_semaphores_enforce_their_limit(client: Client) -> None:
     with ReadLock(client, "shared"), ReadLock(client, "shared"):
         assert WriteLock(client, "shared").acquire(0) is False
     with WriteLock(client, "shared"):
@@ -174,7 +176,7 @@ def test_readers_share_and_slots_are_counted(client: Client) -> None:
             Semaphore(client, "slots", 3).acquire()
 
 
-def test_an_observer_sees_who_leads(client: Client, other: Client) -> None:
+def test_election_observe_yields_each_new_leader(client: Client, other: Client) -> None:
     seen: list[Holder | None] = []
     first, second = Election(client, "lead", "address 1"), Election(other, "lead", "address 2")
     leaders = second.observe()
@@ -202,7 +204,9 @@ def test_an_observer_sees_who_leads(client: Client, other: Client) -> None:
 
 
 @pytest.mark.slow
-def test_members_see_who_joins_and_leaves(virtual: VirtualCluster, client: Client, other: Client) -> None:
+def test_group_observe_yields_the_members_after_each_join_leave_and_expiry(
+    virtual: VirtualCluster, client: Client, other: Client
+) -> None:
     first, second = Group(client, "workers", 1), Group(other, "workers", 2, ttl=1, renew=False)
     changes = first.observe()
     assert next(changes) == []
@@ -214,7 +218,7 @@ def test_members_see_who_joins_and_leaves(virtual: VirtualCluster, client: Clien
     assert next(changes) == []
 
 
-def test_all_enter_and_leave_a_double_barrier_together(client: Client) -> None:
+def test_participants_enter_and_leave_a_double_barrier_together(client: Client) -> None:
     begun, ended = list[int](), list[int]()
 
     def work(number: int) -> None:
@@ -234,7 +238,9 @@ def test_all_enter_and_leave_a_double_barrier_together(client: Client) -> None:
 
 
 @pytest.mark.slow
-def test_a_dead_client_has_left_a_double_barrier(virtual: VirtualCluster, client: Client) -> None:
+def test_double_barrier_leave_returns_once_a_dead_participants_lease_expires(
+    virtual: VirtualCluster, client: Client
+) -> None:
     dead, alive = DoubleBarrier(client, "dead", 2, ttl=1, renew=False), DoubleBarrier(client, "dead", 2)
     entered = virtual.spawn(dead.enter, 30)
     assert alive.enter(30) and entered.result()
@@ -243,7 +249,7 @@ def test_a_dead_client_has_left_a_double_barrier(virtual: VirtualCluster, client
     assert alive.leave(30) is True
 
 
-def test_a_counter_counts_each_change_once(client: Client, other: Client) -> None:
+def test_counter_counts_each_concurrent_add_once_and_supports_compare_and_set(client: Client, other: Client) -> None:
     with ThreadPoolExecutor(4) as pool:
         sums = list(pool.map(lambda number: Counter((client, other)[number % 2], "hits").add(), range(40)))
     assert sorted(sums) == list(range(1, 41))
@@ -257,7 +263,7 @@ def test_a_counter_counts_each_change_once(client: Client, other: Client) -> Non
 
 
 @pytest.mark.slow
-def test_a_lock_survives_its_leader(virtual: VirtualCluster, client: Client) -> None:
+def test_lock_stays_held_when_the_raft_leader_is_killed(virtual: VirtualCluster, client: Client) -> None:
     with Lock(client, "leader", ttl=5) as lock:
         leader = client.status()["leader"]
         virtual.kill(leader)
@@ -270,7 +276,7 @@ def test_a_lock_survives_its_leader(virtual: VirtualCluster, client: Client) -> 
 def test_a_paused_holder_is_replaced_and_its_late_write_is_refused(
     virtual: VirtualCluster, client: Client, other: Client
 ) -> None:
-    """The client's keepalive is silent, as that of a process that is paused."""
+    """The test stops the lock's renewal, as if the holder's process were paused."""
     resource = Resource()
     paused = Lock(client, "paused", ttl=1)
     paused.acquire()
@@ -285,7 +291,7 @@ def test_a_paused_holder_is_replaced_and_its_late_write_is_refused(
 
 
 @pytest.mark.slow
-def test_a_closed_client_has_lost_its_locks(virtual: VirtualCluster) -> None:
+def test_closing_a_client_marks_its_locks_as_lost(virtual: VirtualCluster) -> None:
     with Client(virtual.url) as client:
         lock = Lock(client, "closed", ttl=1)
         lock.acquire()
@@ -295,7 +301,7 @@ def test_a_closed_client_has_lost_its_locks(virtual: VirtualCluster) -> None:
 
 
 @pytest.mark.slow
-def test_a_forked_child_holds_nothing_and_releases_nothing(client: Client, other: Client) -> None:
+def test_forked_child_neither_holds_nor_releases_its_parents_lock(client: Client, other: Client) -> None:
     with Lock(client, "fork") as lock:
         child = os.fork()
         if child == 0:
@@ -305,7 +311,7 @@ def test_a_forked_child_holds_nothing_and_releases_nothing(client: Client, other
 
 
 @pytest.mark.slow
-def test_a_lock_is_used_from_asyncio(virtual: VirtualCluster, client: Client) -> None:
+def test_async_lock_excludes_tasks_and_survives_a_cancelled_task(virtual: VirtualCluster, client: Client) -> None:
     inside: list[int] = []
 
     async def work(number: int) -> None:

@@ -1,4 +1,4 @@
-"""Maps, sets, values, barriers and leases over three real nodes."""
+"""Tests for `Map`, `Set`, `Value`, `Barrier` and `Lease` on three nodes."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def test_a_map_has_the_methods_of_a_dict(client: Client) -> None:
         map[1.5] = 1  # type: ignore[index]
 
 
-def test_of_many_that_compare_and_set_the_same_value_one_succeeds(client: Client) -> None:
+def test_exactly_one_concurrent_map_compare_and_set_succeeds(client: Client) -> None:
     map, results = Map(client, "race"), list[bool]()
     threads = [
         threading.Thread(target=lambda each=each: results.append(map.compare_and_set("a", None, each)))
@@ -71,7 +71,7 @@ def test_of_many_that_compare_and_set_the_same_value_one_succeeds(client: Client
 
 
 @pytest.mark.slow
-def test_what_a_member_stores_ends_with_its_membership(client: Client) -> None:
+def test_map_entry_with_an_owner_is_deleted_when_the_owners_membership_ends(client: Client) -> None:
     addresses = Map(client, "addresses")
     group, other = Group(client, "workers", ttl=1, renew=False), Group(client, "workers")
     with pytest.raises(NotHeld):
@@ -85,12 +85,12 @@ def test_what_a_member_stores_ends_with_its_membership(client: Client) -> None:
     assert next(seen) == {"w2": 2, "w3": 3}  # The lease has ended.
     with pytest.raises(LockLost):
         addresses.put("w1", 1, owner=group)
-    addresses["w2"] = 4  # Without an owner, it stays.
+    addresses["w2"] = 4  # An entry without an owner stays.
     other.leave()
     assert addresses.copy() == {"w2": 4, "w3": 3}
 
 
-def test_a_set_says_whether_a_member_is_new(client: Client) -> None:
+def test_set_add_and_discard_return_whether_they_changed_the_set(client: Client) -> None:
     done = Set(client, "done")
     assert [done.add("a"), done.add("a"), done.discard("a"), done.discard("a")] == [True, False, True, False]
     done.update([1, b"b", "c"])
@@ -101,7 +101,7 @@ def test_a_set_says_whether_a_member_is_new(client: Client) -> None:
     assert next(seen) == set()
 
 
-def test_a_value_is_there_until_it_is_set_to_none(client: Client) -> None:
+def test_value_supports_get_set_compare_and_set_and_observe(client: Client) -> None:
     mode = Value(client, "mode")
     assert mode.get() is None
     mode.set({"read only": True})
@@ -112,7 +112,7 @@ def test_a_value_is_there_until_it_is_set_to_none(client: Client) -> None:
     assert next(seen) is mode.get() is None
 
 
-def test_clients_wait_at_a_barrier_while_it_exists(client: Client) -> None:
+def test_barrier_wait_blocks_until_the_barrier_is_removed(client: Client) -> None:
     barrier = Barrier(client, "migration")
     assert barrier.wait(0) is True
     assert [barrier.create(), barrier.create()] == [True, False]
@@ -143,7 +143,7 @@ def test_a_lease_is_renewed_by_its_holder_and_refused_to_others(virtual: Virtual
         _ = other.token
 
 
-def test_maps_barriers_and_leases_are_used_from_asyncio(client: Client) -> None:
+def test_async_map_set_value_barrier_and_lease_support_their_basic_calls(client: Client) -> None:
     async def run() -> None:
         map, members, value = AsyncMap(client, "async"), AsyncSet(client, "async"), AsyncValue(client, "async")
         await map.put("a", 1)

@@ -1,4 +1,4 @@
-"""The state machine grants each resource in order, ends what expired, and refuses before it changes anything."""
+"""Tests for the `Primitives` state machine without nodes: grant order, expiry, snapshots and invalid transitions."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ SECOND = 1_000_000
 @pytest.mark.slow_cases
 @pytest.mark.sim
 @pytest.mark.parametrize("check", machine.checks(Primitives), ids=str)
-def test_it_keeps_the_contract_of_a_state_machine(check: Check) -> None:
+def test_primitives_machine_passes_the_state_machine_contract_checks(check: Check) -> None:
     check()
 
 
@@ -47,14 +47,14 @@ class Log:
             self.machine.tick(self.at)
 
     def token(self, ticket: int) -> int | None:
-        """The token; None while the ticket waits, 0 once it has ended."""
+        """Return the ticket's token: None while the ticket waits, and 0 once it has ended."""
         answer = self.machine.query({"op": "ticket", "ticket": ticket})
         if answer is None:
             return 0
         return None if isinstance(answer, Wait) else answer["token"]
 
 
-def test_a_lock_goes_from_ticket_to_ticket_with_rising_tokens() -> None:
+def test_lock_passes_to_the_next_waiting_ticket_with_a_higher_token() -> None:
     log = Log()
     first, second, third = (log.acquire() for _ in range(3))
     assert [log.token(each) for each in (first, second, third)] == [first, None, None]
@@ -66,7 +66,7 @@ def test_a_lock_goes_from_ticket_to_ticket_with_rising_tokens() -> None:
     assert log.token(log.acquire()) == log.at.index
 
 
-def test_a_ticket_lives_as_long_as_its_lease() -> None:
+def test_ticket_expires_after_its_ttl_unless_renewed_or_extended() -> None:
     log = Log()
     dead, waiting, renewed = log.acquire(), log.acquire(), log.acquire()
     log.sleep(9)
@@ -79,7 +79,7 @@ def test_a_ticket_lives_as_long_as_its_lease() -> None:
     assert log.machine.query({"op": "list", "kind": "lock"}) == []
 
 
-def test_a_wall_clock_that_jumps_ends_no_lease_and_keeps_none() -> None:
+def test_wall_clock_jumps_neither_shorten_nor_prolong_a_lease() -> None:
     log = Log()
     ticket = log.acquire(ttl=10)
     for wall_us in (10**18, 0):
@@ -113,7 +113,7 @@ def test_a_semaphore_has_as_many_holders_as_its_limit() -> None:
     assert [log.token(each) for each in tickets[1:]] == [tickets[1], log.at.index, None]
 
 
-def test_a_try_that_does_not_wait_leaves_no_ticket() -> None:
+def test_failed_acquire_with_wait_false_leaves_no_ticket() -> None:
     log = Log()
     held = log.acquire()
     assert log.token(log.acquire(wait=False)) == 0
@@ -122,7 +122,7 @@ def test_a_try_that_does_not_wait_leaves_no_ticket() -> None:
     assert log.token(log.acquire(wait=False)) == log.at.index
 
 
-def test_an_observer_sees_a_change_of_the_holders() -> None:
+def test_holders_query_waits_until_the_holders_differ_from_its_cursor() -> None:
     log = Log()
     ask = {"op": "holders", "kind": "election", "name": "a"}
     assert log.machine.query({**ask, "cursor": None}) == [[], []]
@@ -134,7 +134,7 @@ def test_an_observer_sees_a_change_of_the_holders() -> None:
     assert log.machine.query({**ask, "cursor": tokens}) == [[], []]
 
 
-def test_a_group_that_was_created_has_each_member_once_and_is_deleted_empty() -> None:
+def test_created_group_rejects_duplicate_members_and_is_deleted_only_when_empty() -> None:
     log = Log()
     member = {"name": "a", "ttl": 10, "holder": "m", "value": None}
     members = {"op": "members", "name": "a"}
@@ -162,7 +162,7 @@ def test_a_group_that_was_created_has_each_member_once_and_is_deleted_empty() ->
     assert log.machine.query({"op": "groups"}) == []
 
 
-def test_a_counter_is_exact_and_keeps_its_type() -> None:
+def test_counter_is_exact_up_to_64_bits_and_rejects_overflow_and_type_changes() -> None:
     log = Log()
     top = (1 << 64) - 1
     assert log.apply("counter_add", name="a", amount=top - 1, default=0) == [0, top - 1]
@@ -192,7 +192,7 @@ def test_the_snapshot_layout_is_numbered_after_the_upgrade_and_a_newer_one_is_re
     assert copy.digest() == log.machine.digest()
 
 
-def test_a_stream_has_the_state_digest_and_size_at_its_capture():
+def test_streamed_snapshot_has_the_state_digest_and_size_from_when_it_was_started():
     log, copy, random = Log(), Primitives(), Random(1)
     log.machine.upgraded(log.at)
     for _ in range(30):
@@ -207,7 +207,7 @@ def test_a_stream_has_the_state_digest_and_size_at_its_capture():
     assert copy.size()
 
 
-def test_snapshots_stay_plain_before_the_upgrade_and_in_a_subclass_that_extends_them():
+def test_stream_snapshot_is_none_before_the_upgrade_or_if_create_snapshot_is_overridden():
     class Extended(Primitives):
         def create_snapshot(self, index, term):
             return super().create_snapshot(index, term)
@@ -231,7 +231,7 @@ def test_tokens_and_cursors_jump_after_a_restore_and_held_locks_stay():
     assert log.machine.query({"op": "map", "name": "m", "cursor": log.at.index})[0] > epoch
 
 
-def test_what_is_refused_changes_nothing() -> None:
+def test_invalid_transition_is_rejected_and_changes_nothing() -> None:
     log = Log()
     ticket = log.acquire()
     before = log.machine.create_snapshot(1, 1), log.machine.digest()

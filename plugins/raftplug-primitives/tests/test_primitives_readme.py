@@ -1,4 +1,4 @@
-"""The manual's first lines work as they are printed, with a real server, and its promise holds for a paused process."""
+"""Tests for the manual's quick start, the lock commands and the demo, with real processes and a real server."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def test_the_quick_start_runs_as_printed(cluster, tmp_path, capsys):
 
 
 @pytest.mark.slow
-def test_a_group_with_another_machine_is_named(url):
+def test_lock_and_election_errors_name_the_groups_state_machine_if_it_is_the_wrong_one(url):
     with Client(url, "default") as client:
         for call in (Lock(client, "a").acquire, Lock(client, "a").locked, Election(client, "a").observe().__next__):
             with pytest.raises(InvalidArgument, match="group runs the state machine 'kv'"):
@@ -86,7 +86,7 @@ def test_a_paused_process_knows_that_it_lost_its_lock(url: str) -> None:
 
 
 @pytest.mark.slow
-def test_commands_show_break_and_use_locks(url: str) -> None:
+def test_lock_ls_info_and_run_and_election_ls_work_against_a_cluster(url: str) -> None:
     def raftplug(*words: str) -> subprocess.CompletedProcess[str]:
         command = [
             sys.executable,
@@ -116,7 +116,7 @@ def test_commands_show_break_and_use_locks(url: str) -> None:
 
 
 @pytest.mark.slow
-def test_the_demo_loses_an_update_with_redis_only() -> None:
+def test_demo_loses_an_update_with_a_redis_lock_but_not_with_raftplug() -> None:
     command = [sys.executable, "-m", "raftplug", "primitives", "demo", "--json"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=100)
     runs = json.loads(done.stdout)

@@ -1,4 +1,4 @@
-"""A large write arrives in parts, and has the effect of one entry."""
+"""Tests for staged writes: a large write is sent in parts, and takes effect atomically when it is committed."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ class State:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_a_staged_store_equals_a_whole_one_at_its_commit(seed):
+def test_committed_staged_map_write_equals_the_same_write_in_one_entry(seed):
     random, parted, whole = Random(seed), State(), State()
     for state in (parted, whole):
         state.acquire(1)
@@ -101,7 +101,7 @@ def test_staged_items_join_a_queue_at_their_commit_in_order(restarts):
     assert state.seen() == State().seen()
 
 
-def test_a_commit_hashes_nothing_and_only_growth_meets_the_quota():
+def test_staged_commit_hashes_nothing_and_exceeds_the_quota_only_if_the_state_grows():
     state = State()
     state.apply({**STORE, "put": [[1, "old"]]})
     state.at.max_state_bytes = 1
@@ -115,7 +115,7 @@ def test_a_commit_hashes_nothing_and_only_growth_meets_the_quota():
     assert state.seen()[0] == [[1, "new"]]
 
 
-def test_an_abandoned_write_expires_and_staged_memory_is_bounded(monkeypatch):
+def test_abandoned_staged_write_expires_and_staging_memory_is_bounded(monkeypatch):
     monkeypatch.setattr(staging, "_MAX_BYTES", 1)
     state, write = State(), {**PUT, "values": [1]}
     assert state.stage(write) and not state.stage(write, id=8)
@@ -126,7 +126,7 @@ def test_an_abandoned_write_expires_and_staged_memory_is_bounded(monkeypatch):
 
 
 @pytest.mark.parametrize("write", [{**PUT, "values": [1]}, {**STORE, "name": "é" * 300, "put": [["k", 1]]}])
-def test_a_write_that_has_begun_has_room_to_end(monkeypatch, write):
+def test_staged_write_reserves_enough_memory_for_all_its_parts(monkeypatch, write):
     monkeypatch.setattr(staging, "_MAX_BYTES", 1000)
     state, field = State(), staging.ROWS[write["op"]]
     rows = [[[str(n), n]] if field == "put" else [n] for n in range(50)]
@@ -137,7 +137,7 @@ def test_a_write_that_has_begun_has_room_to_end(monkeypatch, write):
     assert state.commit(len(rows)) and state.stage(write, id=8)
 
 
-def test_a_write_with_a_missing_or_foreign_part_is_never_applied():
+def test_staged_write_with_a_missing_or_mismatched_part_is_never_applied():
     state = State()
     assert state.stage({**PUT, "values": [1]}) and not state.stage({**PUT, "name": "other", "values": [2]}, 1)
     with pytest.raises(ValueError, match="neither expects nor removes"):
@@ -145,7 +145,7 @@ def test_a_write_with_a_missing_or_foreign_part_is_never_applied():
     assert not state.commit(2) and not state.commit(1) and state.seen() == State().seen()
 
 
-def test_version_2_knows_no_parts_and_keeps_its_layout():
+def test_version_2_rejects_staged_writes_and_keeps_its_snapshot_layout():
     state = State(2)
     with pytest.raises(ValueError, match="counter_set, store, not"):
         state.stage({**PUT, "values": [1]})
@@ -154,13 +154,13 @@ def test_version_2_knows_no_parts_and_keeps_its_layout():
 
 @pytest.fixture
 def cluster(virtual):
-    """One for each test: a follower of a shared one would apply entries under the next test's patches."""
+    """A cluster per test: a follower of a shared cluster would apply entries under the next test's patches."""
     return virtual
 
 
 @pytest.fixture
 def applied(monkeypatch):
-    """The most items of an applied entry, with parts of three."""
+    """Limit parts to three items, and return a function that gives the most items in any applied entry."""
     monkeypatch.setattr(parts, "_PART_ITEMS", 3)
     sizes, apply_at = [], Primitives.apply_at
 
@@ -174,7 +174,7 @@ def applied(monkeypatch):
 
 
 @pytest.mark.slow
-def test_every_collection_sends_a_large_write_in_parts(client, applied):
+def test_map_set_and_queue_send_a_large_write_in_parts(client, applied):
     given, queue = {n: [n] for n in range(10)}, Queue(client, "parts")
     Map(client, "parts").update(given)
     Set(client, "parts").update(given)
@@ -183,7 +183,7 @@ def test_every_collection_sends_a_large_write_in_parts(client, applied):
     assert [queue.get(0) for _ in given] == list(given) and applied() == 3
 
 
-def test_a_group_that_knows_no_parts_gets_the_write_whole(client, applied, monkeypatch):
+def test_large_write_is_sent_in_one_entry_if_the_group_lacks_staging(client, applied, monkeypatch):
     monkeypatch.setattr(Primitives, "_stage", Mock(side_effect=ValueError))
     queue = Queue(client, "whole")
     queue.put_all(range(10))
@@ -191,7 +191,7 @@ def test_a_group_that_knows_no_parts_gets_the_write_whole(client, applied, monke
 
 
 @pytest.mark.slow
-def test_a_write_without_room_waits_and_is_never_sent_whole(client, applied, monkeypatch):
+def test_large_write_waits_for_staging_memory_and_is_never_sent_in_one_entry(client, applied, monkeypatch):
     monkeypatch.setattr(staging, "_MAX_BYTES", 1)
     queue, free = Queue(client, "waiting"), {"op": "commit", "id": 1, "count": 0}
     assert client.propose({"op": "stage", "id": 1, "start": 0, "room": 0, "write": {**PUT, "values": [1]}})
@@ -210,7 +210,7 @@ def test_a_write_may_exceed_one_entry_and_its_parts_are_bounded_in_bytes(client,
 
 
 @pytest.mark.slow
-def test_a_write_stores_the_values_that_it_began_with(client, applied):
+def test_staged_write_ignores_mutations_of_its_argument_after_it_has_started(client, applied):
     given = {n: ["old"] for n in range(10)}
     propose = client.propose_async
 
@@ -225,7 +225,7 @@ def test_a_write_stores_the_values_that_it_began_with(client, applied):
 
 
 @pytest.mark.slow
-def test_a_map_is_copied_from_one_state_of_another(client):
+def test_map_update_from_another_map_does_not_read_it_key_by_key(client):
     source, target = Map(client, "source"), Map(client, "target")
     source.update({1: 2, 3: 4})
     with patch.object(Map, "__getitem__", side_effect=AssertionError):
@@ -235,7 +235,9 @@ def test_a_map_is_copied_from_one_state_of_another(client):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("error", "raised"), [(OutcomeUnknown, Unavailable), (KeyboardInterrupt, KeyboardInterrupt)])
-def test_an_interrupted_write_changes_nothing_and_frees_its_room(client, applied, monkeypatch, error, raised):
+def test_interrupted_staged_write_changes_nothing_and_frees_its_staging_memory(
+    client, applied, monkeypatch, error, raised
+):
     monkeypatch.setattr(staging, "_MAX_BYTES", 1)
     queue, propose = Queue(client, f"interrupted {error}"), client.propose_async
 
@@ -252,7 +254,7 @@ def test_an_interrupted_write_changes_nothing_and_frees_its_room(client, applied
 
 
 @pytest.mark.slow
-def test_a_large_write_fails_as_a_small_one_does(client, applied):
+def test_staged_write_raises_the_usual_errors_and_stores_nothing(client, applied):
     failing, owner = Map(client, "failing"), Group(client, "failing")
     with pytest.raises(InvalidArgument, match="store: put: a key must be text"):
         failing.update({**dict.fromkeys(range(9)), 0.5: None})

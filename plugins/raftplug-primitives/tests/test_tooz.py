@@ -1,4 +1,4 @@
-"""The tooz driver over three real nodes: tooz's own tests pass, and what they leave out."""
+"""Tests for the tooz driver on three nodes: tooz's own test suite, and cases that it does not cover."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ IDS = ("n1", "n2", "n3")
 
 @pytest.fixture(scope="module")
 def url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    """Of a group of three nodes.  The tests start processes, so it is carried by a real server."""
+    """The tooz URL of a three-node group.  It uses a real server, because tooz's tests start processes."""
     path: Path = tmp_path_factory.mktemp("tooz")
     with EmbeddedServer() as server:
         nodes = [
@@ -48,7 +48,7 @@ def load(name: str) -> unittest.TestSuite:
 
 
 def own_tests() -> list[str]:
-    """Name tooz's tests.  Without the packages that they import, their classes stand in for them, and fail."""
+    """List tooz's tests.  If testtools is missing, return the class names instead, which then fail."""
     if not find_spec("testtools"):
         return list(CASES)
     return [f"{case}.{test._testMethodName}" for case in CASES for test in load(case)]
@@ -57,7 +57,7 @@ def own_tests() -> list[str]:
 @pytest.mark.process
 @pytest.mark.parametrize("name", own_tests())
 @pytest.mark.slow
-def test_tooz_passes_its_own_test(name: str, url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_driver_passes_the_upstream_tooz_test(name: str, url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     import_large("testtools")
     monkeypatch.setenv("TOOZ_TEST_URL", url)
     redirect_port_one(monkeypatch)
@@ -71,7 +71,7 @@ def test_tooz_passes_its_own_test(name: str, url: str, monkeypatch: pytest.Monke
         pytest.skip(SKIPPED[name])
 
 
-def test_the_lines_of_the_manual_work(url: str) -> None:
+def test_manuals_tooz_example_runs(url: str) -> None:
     text = (Path(__file__).parents[3] / "docs/primitives.md").read_text()
     lines = next(block for block in text.split("```") if block.startswith("python\nfrom tooz"))
     written: list[str] = []
@@ -79,7 +79,7 @@ def test_the_lines_of_the_manual_work(url: str) -> None:
     assert written == ["the report"]
 
 
-def test_a_coordinator_that_stops_gives_back_what_it_holds(url: str) -> None:
+def test_coordinator_stop_releases_its_locks_and_leadership(url: str) -> None:
     first, second = get_coordinator(url, b"1"), get_coordinator(url, b"2")
     first.start()
     second.start()
@@ -105,7 +105,7 @@ class AtOnce(Executor):
 
 
 @pytest.mark.slow
-def test_without_heartbeats_a_member_leaves_and_leads_no_more_but_keeps_its_locks(virtual, monkeypatch) -> None:
+def test_member_without_heartbeats_loses_membership_and_leadership_but_keeps_its_locks(virtual, monkeypatch) -> None:
     url = f"raftplug+{virtual.url}"
     late, other = get_coordinator(f"{url}?timeout=4", "late"), get_coordinator(url, "other")
     monkeypatch.setattr(f"{type(late).__module__}.ThreadPoolExecutor", lambda *_: AtOnce())
@@ -129,7 +129,7 @@ def test_without_heartbeats_a_member_leaves_and_leads_no_more_but_keeps_its_lock
 
 
 @pytest.mark.slow
-def test_invalid_arguments_are_refused_with_an_error_of_tooz(url: str) -> None:
+def test_invalid_arguments_raise_tooz_error(url: str) -> None:
     for timeout in ("soon", "0.5"):
         with pytest.raises(ToozError, match=f"timeout must be 1 to 86,400 seconds, not '{timeout}'"):
             get_coordinator(f"{url}&timeout={timeout}", b"m")
