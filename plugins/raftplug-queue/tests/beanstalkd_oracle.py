@@ -1,7 +1,7 @@
 """Sends the same random commands over three connections to beanstalkd and to raftplug, and compares the replies.
 
-Not compared: elapsed times, facts of the process, and the order of `list-tubes`.  Ids are mapped, because beanstalkd
-spends one on a body without CR LF.  No delay or time to run ends during a run; test_beanstalkd.py compares those.
+Not compared: elapsed times, process details, and the order of `list-tubes`.  Ids are mapped, because beanstalkd uses
+up an id on a body without CR LF.  No delay or TTR expires during a run; test_beanstalkd.py compares those.
 """
 
 import argparse
@@ -35,7 +35,7 @@ ODD = (
 
 
 def command(pick):
-    """A command, with @ for an id."""
+    """Return a random command, with @ as the placeholder for a job id."""
     tube = pick(("default", "a", "a", "b", "$(c);+/-_.", "x" * 200))
     priority, delay = pick((0, 1, 1023, 1024, 4294967295)), pick((0, 0, 0, 100_000, 200_000))
     body = pick(("", "job", "\r\n", "\0\xff", "x" * 100, "x" * 101))

@@ -28,7 +28,7 @@ QUOTA = 32 << 20
 
 
 def workflow(app, number):
-    """Its last task has its number as the label."""
+    """Build a workflow whose last task has `number` as its label."""
 
     def step(name="", **options):
         return app.tasks["note"].si(f"{number}{name}", 0.02, **options)
@@ -119,7 +119,7 @@ def run(broker, count, aof):
         without_result = sum(app.AsyncResult(id).state != "SUCCESS" for id in sent.values())
 
     def repeated(kind):
-        """Unless a killed worker ran it: then it runs again."""
+        """Count the workflows of this kind whose last task ran twice.  Runs on a killed worker do not count."""
         return sum(sum(each not in killed for each in ran[label]) > 1 for label in sent if int(label) % 5 == kind)
 
     return {

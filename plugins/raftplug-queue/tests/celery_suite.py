@@ -13,7 +13,7 @@ from pathlib import Path
 
 import redis
 
-# The other files configure brokers and backends of their own.
+# The other files configure their own brokers and backends.
 FILES = ("test_canvas.py", "test_tasks.py", "test_inspect.py", "test_security.py", "test_dedup_chain_dispatch.py")
 EXCLUDED = {
     "test_group_results_in_chain": "is marked as timing out, and passes here",

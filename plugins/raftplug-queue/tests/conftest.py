@@ -1,4 +1,4 @@
-"""A group of one node, and Celery workers."""
+"""Shared fixtures: a one-node `cluster` per module, `jobs` for a new tube, and `workers` to start Celery workers."""
 
 from uuid import uuid4
 

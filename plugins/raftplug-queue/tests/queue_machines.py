@@ -1,4 +1,4 @@
-"""The state machine by itself, on a clock that the test moves."""
+"""Helpers that drive the `WorkQueue` state machine without nodes, on a clock that the test advances."""
 
 import pytest
 from raftplug_queue import WorkQueue

@@ -49,12 +49,12 @@ def make(directory, url, **settings):
 
     @app.task(name="spread", bind=True, shared=False)
     def spread(self, label, count):
-        """Is replaced by a chord."""
+        """Replaces itself with a chord."""
         return self.replace(chord([note.si(f"{label}.{n}") for n in range(count)], length.s(), app=app))
 
     @app.task(name="stall", shared=False)
     def stall(seconds):
-        """Stops all greenlets, as a database driver does."""
+        """Blocks all greenlets, as a database driver does."""
         with open(Path(directory, "runs"), "a") as file:
             file.write("stall any\n")
         ctypes.CDLL(None).sleep(seconds)

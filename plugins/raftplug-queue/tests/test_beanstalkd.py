@@ -1,4 +1,4 @@
-"""The beanstalkd service, beside the real server and with real clients."""
+"""Tests for the beanstalkd service, compared with the real server and used by real client libraries."""
 
 import random
 import shutil
@@ -47,13 +47,13 @@ def connect(processes, port):
 
 @needs_beanstalkd
 @pytest.mark.slow
-def test_random_commands_get_the_replies_of_beanstalkd(tmp_path):
+def test_random_commands_get_the_same_replies_as_from_real_beanstalkd(tmp_path):
     assert len(beanstalkd_oracle.run(tmp_path, seed=2, count=2500, nodes=1)) >= 19
 
 
 @pytest.mark.slow
 @on_both
-def test_delays_and_reservations_end_on_time(processes, port, connect):
+def test_put_delay_ttr_and_reserve_timeout_expire(processes, port, connect):
     first, second = connect(), connect()
     id = first("put 0 1 3 1\r\nx").split()[1]
     assert first("reserve") == f"RESERVED {id} 1\r\nx"
@@ -69,7 +69,7 @@ def test_delays_and_reservations_end_on_time(processes, port, connect):
 
 
 @on_both
-def test_a_job_passes_from_a_closed_connection_to_the_next_waiter(port, connect):
+def test_job_reserved_by_a_closed_connection_passes_to_the_next_waiter(port, connect):
     producer, *workers = (connect() for _ in range(3))
     for count, worker in enumerate(workers, 1):
         worker.send("reserve")
@@ -80,7 +80,7 @@ def test_a_job_passes_from_a_closed_connection_to_the_next_waiter(port, connect)
         worker.close()
 
 
-def test_a_pipeline_is_answered_in_order_however_it_is_cut(connect):
+def test_pipelined_commands_are_answered_in_order_however_the_bytes_are_split(connect):
     wire, chance = connect(), random.Random(1)
     data = b"x" * 223 + b"\r\nput 0 9999 9 2\r\n\r\n\r\nput 0 0 9 70000\r\n" + bytes(70000) + b"\r\n" * 101
     data = (
@@ -112,7 +112,7 @@ def test_greenstalk_and_pystalk_exchange_jobs(port):
 
 
 @pytest.mark.slow
-def test_the_jobs_of_a_killed_node_return_with_its_lease(processes, port, connect):
+def test_job_reserved_through_a_killed_node_can_be_reserved_again(processes, port, connect):
     wire = connect()
     wire("put 0 0 3600 1\r\nx")
     reserved = wire("reserve")

@@ -1,4 +1,4 @@
-"""The reply of a refusal is given only to a command that has changed nothing."""
+"""Tests that the beanstalkd service replies with a rejection only if the command has changed nothing."""
 
 import logging
 from unittest.mock import Mock
@@ -20,7 +20,7 @@ from raftplug.outcomes import set_executed
         (Unavailable, False, b"INTERNAL_ERROR"),
     ],
 )
-def test_a_command_that_may_have_run_is_logged_and_not_reported_as_refused(caplog, kind, executed, reply):
+def test_command_that_may_have_executed_is_logged_and_answered_with_internal_error(caplog, kind, executed, reply):
     caplog.set_level(logging.DEBUG, "raftplug.queue")
     error = set_executed(kind("why"), executed)
     front = Mock(submit=lambda request, ended, size: ended(error))

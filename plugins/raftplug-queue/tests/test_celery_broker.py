@@ -1,4 +1,4 @@
-"""The kombu transport, alone and under real Celery workers."""
+"""Tests for the kombu transport, used directly and by real Celery workers."""
 
 import os
 import signal
@@ -21,7 +21,7 @@ def connect(cluster, **options):
     return Connection(cluster.url, transport=queue_tasks.TRANSPORT, transport_options=options)
 
 
-def test_priorities_prefetch_and_requeueing(cluster, jobs):
+def test_transport_honors_priorities_prefetch_count_and_requeue(cluster, jobs):
     jobs.put("no message", priority=0)
     with connect(cluster) as connection, connection.SimpleQueue(jobs.tube) as queue:
         for priority in (5, 9, 0, 7):
@@ -38,7 +38,7 @@ def test_priorities_prefetch_and_requeueing(cluster, jobs):
     assert (stats.ready, stats.reserved, stats.buried, stats.waiting) == (3, 0, 1, 0)
 
 
-def test_bindings_route_the_messages_of_other_connections(cluster):
+def test_bindings_route_messages_published_on_other_connections(cluster):
     topic = Exchange("news", "topic")
     queues = Queue("all", topic, "a.#"), Queue("one", topic, "*.b"), Broadcast("cast")
     with connect(cluster) as consumer, connect(cluster) as producer:
@@ -66,14 +66,14 @@ def test_a_task_that_is_published_again_after_a_timeout_is_stored_once(cluster, 
 
 
 @pytest.mark.slow
-def test_eventlet_is_refused_by_name(cluster, monkeypatch):
+def test_connect_under_eventlet_raises_an_error_that_names_eventlet(cluster, monkeypatch):
     monkeypatch.setattr("raftplug_queue.celery.broker.detect_environment", lambda: "eventlet")
     with pytest.raises(InvalidArgument, match="eventlet"):
         connect(cluster).connect()
 
 
 @pytest.mark.slow
-def test_options_are_checked_and_passwords_hidden(cluster):
+def test_misspelled_transport_option_is_rejected_and_as_uri_hides_passwords(cluster):
     with pytest.raises(InvalidArgument, match="did you mean 'group'"):
         connect(cluster, grup="x").connect()
     assert "secret" not in connect(cluster, url=[cluster.url.replace("//", "//:secret@")]).as_uri()
@@ -125,7 +125,7 @@ def test_a_warm_shutdown_finishes_running_tasks_and_returns_the_rest(cluster, jo
 
 
 @pytest.mark.slow
-def test_tasks_stay_with_a_worker_exactly_while_it_lives(cluster, jobs, workers, tmp_path):
+def test_prefetched_task_stays_reserved_until_its_worker_is_paused_or_killed(cluster, jobs, workers, tmp_path):
     app = queue_tasks.make(tmp_path, cluster.url, task_default_queue=jobs.tube, broker_transport_options={"ttl": 4})
     app.tasks["note"].apply_async(["later"], countdown=3600)
     id, worker = jobs.peek().id, workers.worker(app, "lives", "-c1", "--without-mingle")

@@ -1,4 +1,4 @@
-"""The option `key_file` reads a file by the same rules as a node."""
+"""Tests that the transport option `key_file` reads a file by the same rules as a node."""
 
 import contextlib
 
@@ -21,7 +21,7 @@ def broker_with(file, text):
 
 
 @pytest.mark.parametrize("text", [KEY, f"\ufeff{KEY},\r\n", f"{KEY}, {KEY[::-1]}\n", f"revoke:web\n{KEY}\n"])
-def test_each_form_of_a_key_file_reaches_the_group(tmp_path, text):
+def test_broker_connects_with_each_supported_key_file_format(tmp_path, text):
     options = {"url": URL, "key": KEY, "group": "queue", "data_dir": tmp_path / "n1"}
     with (
         Node("n1", peers=["n1"], state_machine=WorkQueue(), bootstrap=True, **options),
@@ -31,6 +31,6 @@ def test_each_form_of_a_key_file_reaches_the_group(tmp_path, text):
         assert broker.version
 
 
-def test_a_list_of_revoked_names_makes_no_name_a_key(tmp_path):
+def test_key_file_with_comma_separated_revocations_is_rejected(tmp_path):
     with pytest.raises(InvalidArgument, match="each revocation on a line of its own"):
         broker_with(tmp_path / "key", f"{KEY}\nrevoke:web,checkout-service\n")

@@ -1,4 +1,4 @@
-"""What a publisher stores, and what its errors say, when answers are late or lost."""
+"""Tests for the kombu transport when responses are late or lost, and when queues expire or are deleted."""
 
 import copy
 import queue
@@ -33,7 +33,7 @@ def broker(connection):
 
 
 def hold_next_write(monkeypatch, client):
-    """Return a queue that gets the next transition, unsent, and the future that its sender waits for."""
+    """Intercept the next "send" transition.  Return a queue that receives it, unsent, with its sender's future."""
     held = queue.SimpleQueue()
     propose = client.propose_async
 
@@ -55,7 +55,7 @@ def put(tube):
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("insists", [False, True])
 @pytest.mark.parametrize("has_arrived", [False, True])
-def test_a_write_that_outlasts_its_session_is_stored_once(broker, jobs, monkeypatch, insists, has_arrived):
+def test_outbox_write_is_stored_once_if_its_session_expires_in_flight(broker, jobs, monkeypatch, insists, has_arrived):
     held = hold_next_write(monkeypatch, broker.client)
     written = broker.outbox.submit(put(jobs.tube), insists)
     request, answer = held.get(timeout=60)
@@ -65,7 +65,7 @@ def test_a_write_that_outlasts_its_session_is_stored_once(broker, jobs, monkeypa
     assert written.result(60) == jobs.peek().id and jobs.stats().ready == 1
 
 
-def test_an_invalid_write_fails_no_other_of_its_batch(broker, jobs, monkeypatch):
+def test_invalid_outbox_write_does_not_fail_the_rest_of_its_batch(broker, jobs, monkeypatch):
     outbox = Outbox(broker.client, lambda: True)
     held = hold_next_write(monkeypatch, broker.client)
     outbox.submit(put(jobs.tube), False)
@@ -75,7 +75,9 @@ def test_an_invalid_write_fails_no_other_of_its_batch(broker, jobs, monkeypatch)
     assert first.result(60) < last.result(60) and isinstance(invalid.exception(), InvalidTransition)
 
 
-def test_a_large_task_that_has_run_before_its_retry_is_not_stored_again(connection, broker, jobs, monkeypatch):
+def test_retried_publish_does_not_store_a_large_task_again_after_it_left_the_queue(
+    connection, broker, jobs, monkeypatch
+):
     channel = connection.default_channel
     message = channel.prepare_message(bytes(broker.client.settings.max_transition_bytes), headers={"task": "t"})
     with monkeypatch.context() as outage:
@@ -90,7 +92,7 @@ def test_a_large_task_that_has_run_before_its_retry_is_not_stored_again(connecti
 
 
 @pytest.mark.parametrize("position", [1, -1])
-def test_parts_that_expire_during_an_outage_are_sent_again(connection, broker, jobs, monkeypatch, position):
+def test_expired_parts_of_a_large_message_are_sent_again(connection, broker, jobs, monkeypatch, position):
     write = broker.write
 
     def write_late(request):
@@ -107,20 +109,20 @@ def test_parts_that_expire_during_an_outage_are_sent_again(connection, broker, j
 
 
 @pytest.mark.parametrize(("stored", "executed"), [(0, False), (1, None)])
-def test_a_refusal_says_whether_part_of_the_call_was_stored(connection, jobs, stored, executed):
+def test_was_executed_of_a_failed_batch_publish_shows_whether_a_message_was_stored(connection, jobs, stored, executed):
     with pytest.raises(InvalidArgument) as raised:
         publishing.together(lambda: [connection.Producer().publish(1, key) for key in [jobs.tube] * stored + ["\n"]])
     assert was_executed(raised.value) is executed and jobs.stats().ready == stored
 
 
 @pytest.mark.parametrize("kind", [Draining, JobLost, NoJob])
-def test_the_queues_own_errors_were_not_executed(kind):
+def test_draining_job_lost_and_no_job_errors_are_marked_as_not_executed(kind):
     error = copy.copy(kind("why"))
     assert was_executed(error) is False and str(error) == "why"
 
 
 @pytest.mark.slow
-def test_a_queue_ends_by_x_expires_or_by_deletion(connection, jobs):
+def test_queue_bindings_are_removed_by_x_expires_or_delete_tube(connection, jobs):
     for name, expires in ((jobs.tube, None), ("brief", None), ("brief", 0.05), ("name.dq2", None)):
         Queue(name, Exchange("orders"), name, expires=expires)(connection).declare()
     wait_until(lambda: "brief" not in [row[0] for row in jobs.bindings()], "the expiry")
@@ -129,7 +131,7 @@ def test_a_queue_ends_by_x_expires_or_by_deletion(connection, jobs):
     assert jobs.delete_tube() == 1 and jobs.tube not in [row[0] for row in jobs.bindings()]
 
 
-def test_a_consumer_keeps_its_queue_before_it_first_waits_for_a_message(connection, jobs):
+def test_delete_if_unused_keeps_a_queue_whose_consumer_has_not_yet_polled(connection, jobs):
     target = Queue(jobs.tube, expires=600)
     with connection.Consumer([target]):
         jobs.put("a job")
@@ -140,7 +142,7 @@ def test_a_consumer_keeps_its_queue_before_it_first_waits_for_a_message(connecti
 
 @pytest.mark.parametrize("is_batched", [False, True])
 @pytest.mark.parametrize("headers", [{}, {"task": "t"}])
-def test_only_a_message_that_declares_a_deleted_queue_restores_it(connection, jobs, headers, is_batched):
+def test_publish_recreates_a_deleted_queue_only_if_it_declares_the_queue(connection, jobs, headers, is_batched):
     target = Queue(jobs.tube, Exchange("restored", "topic"), jobs.tube)
     producer = connection.Producer(exchange=target.exchange, routing_key=jobs.tube)
     producer.publish(0, declare=[target])
@@ -156,7 +158,7 @@ def test_only_a_message_that_declares_a_deleted_queue_restores_it(connection, jo
     assert [target(connection).get(no_ack=True).payload for _ in range(2)] == [2, 3]
 
 
-def test_a_message_declares_its_expired_queue_although_it_reaches_another(connection, jobs):
+def test_publish_redeclares_an_expired_queue_even_if_the_message_reaches_another(connection, jobs):
     exchange = Exchange("expiring", "topic")
     producer = connection.Producer(exchange=exchange, routing_key="key")
     producer.publish(0, declare=[Queue("lasting", exchange, "#"), Queue(jobs.tube, exchange, "#", expires=0.05)])
@@ -165,7 +167,7 @@ def test_a_message_declares_its_expired_queue_although_it_reaches_another(connec
     assert jobs.stats().ready == 1
 
 
-def test_a_deleted_exclusive_queue_leaves_nothing_behind(cluster, connection, jobs):
+def test_deleting_an_exclusive_queue_removes_its_tube(cluster, connection, jobs):
     private = Queue(jobs.tube, exclusive=True)(connection)
     private.declare()
     private.delete()
@@ -173,7 +175,7 @@ def test_a_deleted_exclusive_queue_leaves_nothing_behind(cluster, connection, jo
 
 
 @pytest.mark.parametrize("what", ["connection", "channel"])
-def test_closing_ends_the_thread_that_waits_for_a_message(connection, jobs, what):
+def test_closing_the_connection_or_channel_makes_a_blocked_get_raise_unavailable(connection, jobs, what):
     consumer = connection.SimpleQueue(jobs.tube)
     with ThreadPoolExecutor() as threads:
         waiting = threads.submit(consumer.get)
@@ -182,7 +184,7 @@ def test_closing_ends_the_thread_that_waits_for_a_message(connection, jobs, what
         assert isinstance(waiting.exception(60), Unavailable)
 
 
-def test_a_waiting_thread_outlasts_a_change_of_consumers(connection, jobs):
+def test_blocked_get_receives_a_message_after_its_consumer_is_cancelled_and_restarted(connection, jobs):
     queue = connection.SimpleQueue(jobs.tube)
     with ThreadPoolExecutor() as threads:
         waiting = threads.submit(queue.get)

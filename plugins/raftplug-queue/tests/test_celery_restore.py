@@ -1,4 +1,4 @@
-"""What a Celery process holds fails or reconnects when a restore replaces its cluster.  On a virtual clock."""
+"""Tests for Celery consumers, publishers and results when a restored backup replaces the cluster, in virtual time."""
 
 import queue
 from types import SimpleNamespace
@@ -42,7 +42,7 @@ def connect(site):
 
 
 @pytest.mark.slow
-def test_a_consumer_gets_a_connection_error_and_then_the_restored_queue(site):
+def test_consumer_gets_a_connection_error_after_a_restore_and_then_the_restored_jobs(site):
     with connect(site) as connection:
         channel = connection.channel()
         channel.basic_consume("q", False, print, "tag")
@@ -62,7 +62,7 @@ def test_a_consumer_gets_a_connection_error_and_then_the_restored_queue(site):
         assert [job.body for job in site.until(lambda: channel.feed.arrived)] == [b"in the backup"]
 
 
-def test_a_wait_for_a_result_fails_and_unconfirmed_tasks_are_reported(site, monkeypatch):
+def test_result_get_and_confirm_raise_when_a_restore_replaces_the_cluster(site, monkeypatch):
     class Answers(queue.Queue):
         def get(self, timeout):
             if not lost:
@@ -85,7 +85,7 @@ def test_a_wait_for_a_result_fails_and_unconfirmed_tasks_are_reported(site, monk
     assert app.AsyncResult("never").state == "PENDING"
 
 
-def test_a_task_stores_its_result_although_its_process_has_not_noticed_the_restore(site, monkeypatch):
+def test_running_task_stores_its_result_although_its_process_missed_the_restore(site, monkeypatch):
     app = Celery(broker=f"raftplug+{site.url}", backend="raftplug://", set_as_current=False)
     app.backend.store_result("lost", 1, "SUCCESS")
     replace(site)

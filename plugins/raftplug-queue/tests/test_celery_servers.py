@@ -1,4 +1,4 @@
-"""Settings with which Celery's Redis broker and backend reach a server reach it here too."""
+"""Tests that the connection settings of Celery's Redis broker and backend work the same way with raftplug."""
 
 import contextlib
 import ssl
@@ -63,7 +63,7 @@ def compare_brokers(url, **settings):
     assert len({options.place, ours.backend._options.place}) == 1, "they share a client"
 
 
-def test_each_form_of_tls_and_login_means_what_it_means_to_the_redis_broker(secure):
+def test_tls_and_login_settings_connect_as_they_do_with_the_redis_broker(secure):
     place, pem = f"127.0.0.1:{secure.primary.port}/2", Path(secure.tls["ssl_ca_certs"])
     unverified = f"{place}?ssl_cert_reqs=CERT_NONE"
     compare_brokers(f"rediss://{place}?ssl_cert_reqs=CERT_REQUIRED&{urlencode(secure.tls)}")
@@ -87,14 +87,14 @@ def test_a_credential_provider_is_loaded_by_its_name(secure):
 
 
 @pytest.mark.parametrize("user", ["guest", None])
-def test_a_login_that_is_left_over_from_another_broker_does_no_harm(secure, user):
+def test_leftover_broker_user_and_password_do_not_prevent_the_default_login(secure, user):
     url = f"raftplug+rediss://127.0.0.1:{secure.primary.port}/2?ssl_cert_reqs=CERT_NONE"
     made = app(broker_url=url, broker_user=user, broker_password="guest")
     assert login_of(made.connection_for_write().transport.options) == ("default", 2)
 
 
 @pytest.mark.parametrize("login", [{"redis_password": PASSWORD}, {"redis_backend_credential_provider": Provider()}])
-def test_the_backend_takes_the_settings_of_the_redis_backend(secure, login):
+def test_backend_honors_the_login_and_tls_settings_of_the_redis_backend(secure, login):
     url = f"raftplug+rediss://app@127.0.0.1:{secure.primary.port}/1"
     made = app(
         broker_url="memory://", result_backend=url, redis_backend_use_ssl={"ssl_cert_reqs": "CERT_NONE"}, **login
@@ -102,13 +102,13 @@ def test_the_backend_takes_the_settings_of_the_redis_backend(secure, login):
     assert login_of(made.backend._options) == ("app", 1)
 
 
-def test_a_socket_is_named_as_for_the_redis_broker(secure, socket_path):
+def test_unix_socket_url_connects_as_it_does_with_the_redis_broker(secure, socket_path):
     secure.server(f'unixsocket "{socket_path}"')
     compare_brokers(f"redis+socket://{socket_path}?virtual_host=3")
 
 
 @pytest.mark.slow
-def test_sentinels_take_their_own_settings_for_tls(tmp_path):
+def test_sentinel_kwargs_configure_tls_for_the_sentinels(tmp_path):
     with shapes.Sentinel(tmp_path, "tls") as shape:
         url = "".join(f"sentinel://127.0.0.1:{each.port}/1;" for each in shape.sentinels)
         options = {"master_name": "main", "sentinel_kwargs": {"ssl": True, **shape.tls, "ssl_cert_reqs": ssl.CERT_NONE}}
@@ -119,7 +119,7 @@ def test_sentinels_take_their_own_settings_for_tls(tmp_path):
 @pytest.mark.parametrize(
     ("query", "cause"), [("", "self.signed.*ssl_ca_certs"), ("?ssl_ca_certs=none.pem", "none.pem: No such file")]
 )
-def test_a_fault_of_tls_is_named_also_after_a_slow_handshake(secure, query, cause, monkeypatch):
+def test_connection_error_names_the_tls_failure_even_after_a_slow_handshake(secure, query, cause, monkeypatch):
     connect = redis.SSLConnection.connect
     monkeypatch.setattr(redis.SSLConnection, "connect", lambda self: time.sleep(1.2) or connect(self))
     connection = Connection(f"raftplug+rediss://127.0.0.1:{secure.primary.port}{query}", connect_timeout=60)
@@ -129,6 +129,6 @@ def test_a_fault_of_tls_is_named_also_after_a_slow_handshake(secure, query, caus
 
 @pytest.mark.parametrize("scheme", ["redis", "sentinel"])
 @pytest.mark.parametrize("character", "?/#@:&% ")
-def test_no_repr_shows_a_part_of_a_password(scheme, character):
+def test_repr_hides_a_password_that_contains_url_delimiters(scheme, character):
     connection = Connection(f"raftplug+{scheme}://:s3cret{character}s3cret@h/0", transport_options={"master_name": "m"})
     assert "s3cret" not in f"{connection!r} {connection.transport.options!r}"

@@ -1,4 +1,4 @@
-"""Celery says when it verifies less than its user may think."""
+"""Tests for the warnings about Celery TLS settings that verify less than the user may expect."""
 
 import ssl
 
@@ -22,7 +22,7 @@ def forget_warnings():
         ("", True, 0),
     ],
 )
-def test_an_unverified_certificate_is_reported_unless_that_was_asked_for(caplog, query, tls, count):
+def test_unverified_certificate_is_warned_about_once_unless_explicitly_requested(caplog, query, tls, count):
     for _ in range(2):
         servers.translate(f"raftplug+rediss://localhost{query}", {}, tls, {})
     assert caplog.text.count("is not verified") == count
@@ -31,7 +31,7 @@ def test_an_unverified_certificate_is_reported_unless_that_was_asked_for(caplog,
 @pytest.mark.parametrize(
     ("tls", "count"), [({}, 1), ({"ssl_check_hostname": False}, 0), ({"ssl_cert_reqs": "none"}, 0)]
 )
-def test_so_is_an_unverified_host_name(caplog, monkeypatch, tls, count):
+def test_unverified_host_name_is_warned_about_unless_explicitly_requested(caplog, monkeypatch, tls, count):
     monkeypatch.setattr(redis, "SSLConnection", lambda ssl_check_hostname=False: None)  # The default of redis-py 5.
     login = {"credential_provider": redis.UsernamePasswordCredentialProvider("a", "b")}
     (server,) = servers.translate("raftplug+rediss://localhost", {}, tls, login)

@@ -1,4 +1,4 @@
-"""Workflows, results and options under real Celery workers, in a group of one node."""
+"""Tests for workflows, results and transport options with real Celery workers and a one-node group."""
 
 import asyncio
 import itertools
@@ -54,7 +54,9 @@ def commits(cluster):
     return cluster.client.status()["nodes"][0]["commit"]
 
 
-def test_accepted_work_ends_through_a_drain_and_an_empty_redis(cluster, jobs, workers, make, tmp_path):
+def test_running_chord_completes_despite_a_drain_and_a_redis_restart_without_data(
+    cluster, jobs, workers, make, tmp_path
+):
     app = make(task_acks_late=True, broker_transport_options={"ttl": 2, "timeout": 1})
     note = app.tasks["note"]
     workers.worker(app, "one", "-c2", "--without-mingle")
@@ -76,7 +78,9 @@ def test_accepted_work_ends_through_a_drain_and_an_empty_redis(cluster, jobs, wo
 
 
 @pytest.mark.parametrize(("pool", "late"), [("prefork", False), ("gevent", True)])
-def test_time_limits_leave_out_an_outage_and_nothing_else(cluster, workers, make, tmp_path, pool, late):
+def test_task_time_limits_exclude_outage_time_but_still_stop_endless_tasks(
+    cluster, workers, make, tmp_path, pool, late
+):
     app = make(task_acks_late=late)
     note, hard = app.tasks["note"], {"time_limit": 3}
     results = [
@@ -101,7 +105,7 @@ def test_time_limits_leave_out_an_outage_and_nothing_else(cluster, workers, make
 
 
 @pytest.mark.parametrize("pool", ["prefork", "gevent"])
-def test_a_cold_shutdown_returns_a_running_task(jobs, workers, make, tmp_path, pool):
+def test_cold_shutdown_requeues_a_running_task(jobs, workers, make, tmp_path, pool):
     app = make(task_acks_late=True, broker_transport_options={"ttl": 3})
     result = app.tasks["note"].delay("a", until="never")
     worker = workers.worker(app, "cold", "-c1", "-P", pool, "--without-mingle")
@@ -112,7 +116,7 @@ def test_a_cold_shutdown_returns_a_running_task(jobs, workers, make, tmp_path, p
     assert jobs.stats().ready == 1 and not result.ready()
 
 
-def test_a_late_success_finishes_a_task_that_another_worker_holds(jobs, workers, make):
+def test_success_after_lease_expiry_deletes_the_job_that_another_worker_has_reserved(jobs, workers, make):
     app = make(task_acks_late=True, broker_transport_options={"ttl": 2})
     app.tasks["hog"].delay(4)
     workers.worker(app, "late", "-P", "solo", "--without-mingle")
@@ -122,7 +126,7 @@ def test_a_late_success_finishes_a_task_that_another_worker_holds(jobs, workers,
     assert not jobs.stats().ready
 
 
-def test_a_workflow_runs_once_for_each_sending_and_not_for_a_redelivery(jobs, workers, make, tmp_path):
+def test_workflow_runs_once_per_submission_and_not_again_on_redelivery(jobs, workers, make, tmp_path):
     app = make(task_acks_late=True)
     note = app.tasks["note"]
 
@@ -151,7 +155,7 @@ def test_a_workflow_runs_once_for_each_sending_and_not_for_a_redelivery(jobs, wo
     assert labels(tmp_path).count("once") == 1
 
 
-def test_without_fail_fast_each_attempt_waits_for_the_timeout(cluster, jobs, make):
+def test_publish_with_fail_fast_off_waits_out_a_redis_restart(cluster, jobs, make):
     app = make(broker_transport_options={"fail_fast": False, "socket_timeout": 60})
     app.send_task("note")
     cluster.server.kill()
@@ -163,7 +167,7 @@ def test_without_fail_fast_each_attempt_waits_for_the_timeout(cluster, jobs, mak
     assert jobs.stats().ready == 2
 
 
-def test_results_of_any_size_and_kind(cluster, jobs, workers, make, tmp_path):
+def test_backend_handles_large_results_groups_failed_chords_and_timeouts(cluster, jobs, workers, make, tmp_path):
     app = make(task_acks_late=True)
     text, length, total, note = map(app.tasks.get, ("text", "length", "total", "note"))
     workers.worker(app, "big", "-c2", "-P", "threads", "--without-mingle")
@@ -203,7 +207,7 @@ def test_a_busy_gevent_worker_keeps_its_task(jobs, workers, make, tmp_path):
     assert (labels(tmp_path), jobs.stats().ready) == (["stall"], 0)
 
 
-def test_workers_of_one_name_all_get_a_command_and_hide_the_password(cluster, jobs, workers, make):
+def test_workers_with_the_same_name_all_answer_a_broadcast_and_hide_the_password(cluster, jobs, workers, make):
     app = make(broker_transport_options={"url": cluster.url.replace("//", "//default:secret@")})
     for _ in range(2):
         workers.worker(app, "twin", "-P", "solo", "--without-mingle")
@@ -213,7 +217,7 @@ def test_workers_of_one_name_all_get_a_command_and_hide_the_password(cluster, jo
         assert len(replies) == 2 and "default:******@" in str(replies) and "secret" not in str(replies)
 
 
-def test_a_producer_fails_as_its_policy_says_while_the_redis_is_down(cluster, jobs, make):
+def test_send_task_without_retries_raises_operational_error_while_redis_is_down(cluster, jobs, make):
     app = make()
     app.send_task("note")
     cluster.server.kill()
@@ -227,7 +231,7 @@ def test_a_producer_fails_as_its_policy_says_while_the_redis_is_down(cluster, jo
 
 
 @pytest.mark.parametrize("method", ["spawn", "forkserver"])
-def test_a_pool_process_that_inherits_nothing_reports_its_stalls(method):
+def test_spawned_pool_process_reports_the_time_that_it_waits_for_the_queue(method):
     code = f"""if __name__ == "__main__":
         import billiard, types, raftplug_queue.celery
         from celery import signals
@@ -244,10 +248,10 @@ def test_a_pool_process_that_inherits_nothing_reports_its_stalls(method):
     subprocess.run([sys.executable, "-c", code], check=True, timeout=60)
 
 
-def test_a_signal_ends_a_publication_or_a_wait_and_harms_no_later_one(cluster, jobs, make):
+def test_signal_during_a_publish_or_result_wait_does_not_affect_later_calls(cluster, jobs, make):
     app = make()
     app.backend.store_result("known", 1, "SUCCESS")
-    app.backend.decode = json.loads  # kombu's turns any exception into a DecodeError.
+    app.backend.decode = json.loads  # kombu's decoder turns any exception into a DecodeError.
     with connect(cluster) as usual, connect(cluster, confirm="later") as later:
         broker = usual.default_channel._broker
 
@@ -271,12 +275,12 @@ def test_a_signal_ends_a_publication_or_a_wait_and_harms_no_later_one(cluster, j
                 assert all(each.done() for each in broker.unconfirmed), attempt
 
 
-def test_groups_batches_and_later_confirmation_share_commits(cluster, jobs, make, monkeypatch):
+def test_celery_groups_batches_and_confirm_later_publish_with_few_commits(cluster, jobs, make, monkeypatch):
     app, usual = make(broker_transport_options={"confirm": "later"}), make()
     submit, puts = Outbox.submit, itertools.count()
 
     def during_one_commit(outbox, request, insists):
-        """The Redis stands still from the second to the last of a hundred messages; the first is confirmed alone."""
+        """Pause Redis from the second to the last of every 100 messages.  The first is confirmed separately."""
         number = next(puts) % 100 if request["op"] == "put" else None
         if number == 1:
             cluster.server.pause()
@@ -312,7 +316,7 @@ def test_groups_batches_and_later_confirmation_share_commits(cluster, jobs, make
         jobs.drain(False)
 
 
-def test_what_changes_nothing_costs_no_commit(cluster, jobs):
+def test_redeclarations_unrouted_events_and_empty_polls_cause_no_commits(cluster, jobs):
     wire, app = Wire(cluster.ports["n1"]), Celery(broker=f"raftplug+{cluster.url}", set_as_current=False)
     with app.connection() as connection:
         queue = Queue(jobs.tube, Exchange(jobs.tube), auto_delete=True)(connection)
@@ -323,11 +327,11 @@ def test_what_changes_nothing_costs_no_commit(cluster, jobs):
             assert queue.get() is None and wire("reserve-with-timeout 0") == "TIMED_OUT"
             with pytest.raises(NoJob):
                 jobs.reserve(0)
-    assert commits(cluster) - before < 50  # Renewals and ticks go on.
+    assert commits(cluster) - before < 50  # Renewals and ticks still commit entries.
     wire.close()
 
 
-def test_counts_are_true_also_for_flower(cluster, monkeypatch):
+def test_message_and_consumer_counts_are_correct_for_kombu_and_flower(cluster, monkeypatch):
     class Broker:
         def __new__(cls, url):
             raise NotImplementedError
@@ -348,7 +352,7 @@ def test_counts_are_true_also_for_flower(cluster, monkeypatch):
         assert [queue.get_nowait().delivery_info["redelivered"] for _ in range(2)] == [True, False]
 
 
-def test_the_options_of_the_redis_broker_are_honoured_or_named_once(caplog):
+def test_redis_broker_options_are_translated_and_unknown_ones_are_warned_about_once(caplog):
     servers = ["raftplug+sentinel://:pw@a:1/2", "sentinel://:pw@b:1/2"]
     given = {"master_name": "m", "sentinel_kwargs": {"password": "s&"}, "socket_timeout": 3, str(uuid4()): 1}
     with caplog.at_level(logging.WARNING):
@@ -362,7 +366,7 @@ def test_the_options_of_the_redis_broker_are_honoured_or_named_once(caplog):
 
 @pytest.mark.process
 @pytest.mark.slow
-def test_greenlets_publish_apart_if_gevent_patches_after_the_import():
+def test_greenlets_do_not_share_a_publish_batch_if_gevent_patches_after_the_import():
     program = """
 from raftplug_queue.celery import publishing
 from gevent import monkey

@@ -1,4 +1,7 @@
-"""A call that a signal's exception ends, at any function entry, keeps no job and harms no later call."""
+"""Tests that a call interrupted by a signal handler's exception keeps no job reserved and does not harm later calls.
+
+`attempts` raises the exception at each function entry in turn.
+"""
 
 import gc
 from contextlib import suppress
@@ -30,12 +33,12 @@ def state(cluster, jobs, id):
 
 
 def has_begun(attempt):
-    """A signal at the very entry of the outermost function comes before the call."""
+    """Whether the call had started.  A signal at the very entry of the outermost function precedes the call."""
     return not (attempt.place or "").startswith("guarded.")
 
 
 @pytest.mark.parametrize("kind", [TimeLimit, KeyboardInterrupt])
-def test_an_interrupted_reserve_leaves_the_job_and_its_attempts(cluster, jobs, kind):
+def test_interrupted_reserve_leaves_the_job_ready_without_using_an_attempt(cluster, jobs, kind):
     id = jobs.put("x", attempts=1)
     for attempt in attempts([kind]):
         with attempt:
@@ -43,7 +46,7 @@ def test_an_interrupted_reserve_leaves_the_job_and_its_attempts(cluster, jobs, k
         assert state(cluster, jobs, id) == ("ready" if attempt.place else "reserved"), attempt
 
 
-def test_an_interrupted_first_reserve_leaves_a_lease_that_is_renewed(cluster):
+def test_lease_is_still_renewed_after_an_interrupted_first_reserve(cluster):
     for attempt in attempts([TimeLimit]):
         jobs = Jobs(cluster.client, f"t{attempt.number}", ttl=20 + attempt.number / 1000)
         jobs.put("x", ttr=3600)
@@ -56,7 +59,7 @@ def test_an_interrupted_first_reserve_leaves_a_lease_that_is_renewed(cluster):
     assert sum(each.reserved for each in jobs.tubes()) >= attempt.number - 1 > 10
 
 
-def test_an_interrupted_wait_leaves_no_waiter(cluster, jobs):
+def test_interrupted_blocking_reserve_leaves_no_waiter(cluster, jobs):
     with suppress(NoJob):
         jobs.reserve(0.05)
     for attempt in attempts([TimeLimit]):
@@ -67,7 +70,7 @@ def test_an_interrupted_wait_leaves_no_waiter(cluster, jobs):
 
 
 @pytest.mark.parametrize(("call", "expected"), [("delete", "deleted"), ("release", "ready"), ("bury", "buried")])
-def test_an_interrupted_settlement_is_completed(cluster, jobs, call, expected):
+def test_interrupted_delete_release_or_bury_is_completed(cluster, jobs, call, expected):
     for attempt in attempts([TimeLimit]):
         id, job = jobs.put("x"), jobs.reserve()
         with attempt:
@@ -78,13 +81,13 @@ def test_an_interrupted_settlement_is_completed(cluster, jobs, call, expected):
         jobs.purge()
 
 
-def test_an_interrupted_block_returns_the_job_or_deletes_it_if_the_work_was_done(cluster, jobs):
+def test_interrupted_with_block_releases_the_job_or_deletes_it_if_the_work_was_done(cluster, jobs):
     for attempt in attempts([TimeLimit]):
         id, job, is_done = jobs.put("x", ttr=1), jobs.reserve(), False
         with attempt, job:
             is_done = True
         expected = "deleted" if is_done else "ready"
-        if not has_begun(attempt):  # Nothing keeps a job beyond its time to run once it is garbage.
+        if not has_begun(attempt):  # Once the job object is garbage, the reservation ends at its TTR.
             job, expected = None, "ready"
             gc.collect()
             cluster.sleep(2)
@@ -92,7 +95,7 @@ def test_an_interrupted_block_returns_the_job_or_deletes_it_if_the_work_was_done
         jobs.purge()
 
 
-def test_other_interrupted_calls_harm_no_later_one(cluster, jobs):
+def test_interrupted_touch_put_or_peek_does_not_affect_later_calls(cluster, jobs):
     jobs.put("held", ttr=3600)
     job = jobs.reserve()
 

@@ -1,4 +1,4 @@
-"""The Python client, on three nodes and a virtual clock."""
+"""Tests for the `Jobs` and `AsyncJobs` clients, on three nodes with a virtual clock."""
 
 import asyncio
 from datetime import timedelta
@@ -23,7 +23,7 @@ def jobs(three):
     return Jobs(three.client, str(uuid4()))
 
 
-def test_a_block_deletes_on_success_and_releases_on_an_exception(three, jobs):
+def test_with_block_deletes_the_job_on_success_and_releases_it_on_an_exception(three, jobs):
     id = jobs.put("é", attempts=2)
     for attempt, state in enumerate(("ready", "buried"), 1):
         with pytest.raises(KeyError), jobs.reserve() as job:
@@ -38,7 +38,7 @@ def test_a_block_deletes_on_success_and_releases_on_an_exception(three, jobs):
     three.wait_until(lambda: not jobs.stats().waiting)
 
 
-def test_only_a_block_outlasts_the_time_to_run(jobs):
+def test_job_stays_reserved_beyond_its_ttr_only_inside_a_with_block(jobs):
     jobs.put("kept", ttr=4)
     jobs.put("dropped", ttr=5)
     with jobs.reserve() as kept:
@@ -49,7 +49,7 @@ def test_only_a_block_outlasts_the_time_to_run(jobs):
                 dropped.delete()
 
 
-def test_a_closed_client_stops_waiting_and_its_jobs_return(three, jobs):
+def test_client_close_ends_a_blocked_reserve_and_its_reserved_jobs_are_requeued(three, jobs):
     id = jobs.put("x", ttr=3600)
     with Client(three.url) as client:
         Jobs(client, jobs.tube, ttl=1).reserve()
@@ -86,12 +86,12 @@ def test_a_cancelled_reserve_takes_no_job(three, jobs):
     three.run(main(AsyncJobs(three.client, jobs.tube)))
 
 
-def test_kick_and_purge_cover_more_than_one_step(three, jobs):
+def test_kick_and_purge_handle_a_thousand_jobs_or_more(three, jobs):
     three.client.propose_many([{"op": "put", "tube": jobs.tube, "body": b"", "delay": 10**10}] * 1100, 60)
     assert (jobs.kick(), jobs.kick(1000, delayed=True), jobs.purge()) == (0, 1000, 1100)
 
 
-def test_durations_are_taken_as_people_write_them(jobs):
+def test_put_accepts_durations_as_numbers_strings_and_timedeltas(jobs):
     assert {jobs.peek(jobs.put("x", ttr=ttr)).ttr for ttr in (120, "120", "2m", timedelta(minutes=2))} == {120}
     with pytest.raises(InvalidArgument, match=r"delay .* not 'soon'"):
         jobs.put("x", delay="soon")
@@ -100,7 +100,7 @@ def test_durations_are_taken_as_people_write_them(jobs):
 @pytest.mark.parametrize(
     "bad", [{"body": 5}, {"body": "\ud800"}, {"priority": -1}, {"ttr": 0}, {"delay": float("nan")}, {"key": 1}]
 )
-def test_an_invalid_argument_is_named(jobs, bad):
+def test_put_rejects_an_invalid_argument_by_name_and_stores_nothing(jobs, bad):
     with pytest.raises(InvalidArgument, match=next(iter(bad))):
         jobs.put(**{"body": b"", **bad})
     assert jobs.peek() is None

@@ -1,4 +1,4 @@
-"""A publisher's outbox repeats a batch so that the queue recognizes it, and never denies one that may be stored."""
+"""Tests for `Outbox` retries: a repeated batch is stored once, and errors admit that a batch may have been stored."""
 
 import os
 
@@ -32,7 +32,7 @@ def virtual():
 
 
 def fail_next(monkeypatch, client, *errors):
-    """End the next proposals with these errors.  Unless it is a refusal, the group executes the proposal first."""
+    """Fail the next proposals with `errors`.  The group executes each one first, unless its error says otherwise."""
     propose = client.propose_async
     pending = list(errors)
 
@@ -55,20 +55,20 @@ def new_outbox(cluster):
 
 
 @pytest.mark.parametrize("insists", [False, True])
-def test_a_stored_batch_is_recognized_although_its_repetitions_were_refused(virtual, monkeypatch, insists):
+def test_outbox_stores_a_batch_once_even_if_some_retries_are_rejected(virtual, monkeypatch, insists):
     outbox = new_outbox(virtual)
     fail_next(monkeypatch, virtual.client, OutcomeUnknown("lost"), NotLeader("refused"), SessionExpired("refused"))
     ids = [each.submit(PUT, insists).result(60) for each in (outbox, outbox, new_outbox(virtual))]
     assert ids == [1, 2, 3]
 
 
-def test_a_final_refusal_does_not_deny_an_earlier_attempt(virtual, monkeypatch):
+def test_rejection_after_an_attempt_with_unknown_outcome_keeps_the_outcome_unknown(virtual, monkeypatch):
     fail_next(monkeypatch, virtual.client, OutcomeUnknown("lost"), QuotaExceeded("full"))
     error = new_outbox(virtual).submit(PUT, False).exception(60)
     assert isinstance(error, QuotaExceeded) and was_executed(error) is None
 
 
-def test_a_stored_batch_whose_answer_is_too_large_is_not_sent_again_one_by_one(virtual, monkeypatch):
+def test_stored_batch_with_a_too_large_response_is_not_resent_write_by_write(virtual, monkeypatch):
     outbox = new_outbox(virtual)
     fail_next(monkeypatch, virtual.client, TooLarge("the answer", executed=True))
     writes = [outbox.submit(PUT, False) for _ in range(2)]
@@ -76,7 +76,7 @@ def test_a_stored_batch_whose_answer_is_too_large_is_not_sent_again_one_by_one(v
     assert outbox.submit(PUT, False).result(60) == 3
 
 
-def test_only_a_write_that_insists_is_repeated_after_a_refusal(virtual, monkeypatch):
+def test_outbox_retries_a_rejected_write_only_if_insists_is_set(virtual, monkeypatch):
     outbox = new_outbox(virtual)
     fail_next(monkeypatch, virtual.client, NotLeader("refused"))
     given_up, repeated = (outbox.submit(PUT, insists) for insists in (False, True))
@@ -85,7 +85,7 @@ def test_only_a_write_that_insists_is_repeated_after_a_refusal(virtual, monkeypa
 
 
 @pytest.mark.parametrize(("kind", "executed"), [("ValueError", False), ("Draining", False), ("KeyError", True)])
-def test_of_the_errors_of_the_machine_only_a_refusal_is_safe_to_repeat(kind, executed):
+def test_state_machine_error_is_marked_as_not_executed_only_if_it_is_a_rejection(kind, executed):
     assert was_executed(calls.translated(TransitionFailed(kind, "why"))) is executed
 
 
@@ -98,13 +98,13 @@ def broker(virtual):
     _brokers.pop((os.getpid(), broker.place)).close()
 
 
-def test_a_broker_numbers_its_batches_once_the_group_keeps_receipts(broker, monkeypatch):
+def test_broker_write_is_stored_once_after_a_lost_response_from_version_4(broker, monkeypatch):
     assert broker.has_version(4)
     fail_next(monkeypatch, broker.client, OutcomeUnknown("lost"))
     assert broker.outbox.submit(PUT, False).result(60) == 1
 
 
-def test_a_write_that_the_broker_stops_waiting_for_is_not_denied(broker, monkeypatch):
+def test_broker_write_that_times_out_has_an_unknown_outcome(broker, monkeypatch):
     monkeypatch.setattr(broker, "_wait", lambda *_: "no answer")
     with pytest.raises(Unavailable) as proposed:
         broker.propose(PUT)

@@ -1,4 +1,4 @@
-"""The state machine, on a clock that the test moves."""
+"""Tests for the `WorkQueue` state machine without nodes, on a clock that the test advances."""
 
 import itertools
 import re
@@ -24,7 +24,7 @@ def queue():
 @pytest.mark.slow
 @pytest.mark.sim
 @pytest.mark.parametrize("check", machine.checks(WorkQueue), ids=str)
-def test_the_machine_keeps_the_contract(check):
+def test_work_queue_passes_the_state_machine_contract_checks(check):
     check()
 
 
@@ -35,7 +35,7 @@ def test_no_job_is_lost_or_held_twice_under_faults(seed):
     assert queue_histories.run(seed) > 0
 
 
-def test_each_kind_of_failure_uses_an_attempt_and_a_kick_restores_them(queue):
+def test_release_timeout_and_lease_expiry_each_use_an_attempt_and_kick_resets_them(queue):
     queue.put(attempts=3, ttr=2 * S, delay=S)
     assert [queue.state_after(0.5), queue.state_after(0.5)] == ["delayed", "ready"]
     queue.reserve(1)
@@ -61,13 +61,13 @@ def test_waiters_are_served_in_order_once_a_pause_ends(queue):
     assert queue.ask("granted", lease=1, ticket=1)[0][0] == 1
 
 
-def test_a_reserve_that_its_cancel_overtook_takes_nothing(queue):
+def test_reserve_that_arrives_after_its_cancel_takes_no_job(queue):
     queue.put()
     queue("cancel", lease=1, tickets=[5])
     assert (queue.reserve(5), queue.reserve(6)) == (None, [1])
 
 
-def test_fair_tubes_take_turns_within_a_priority(queue):
+def test_fair_reserve_alternates_between_tubes_within_a_priority(queue):
     for tube, priority in zip("aaabbb", (1, 1, 1, 1, 1, 0), strict=True):
         queue.put(tube=tube, priority=priority)
     assert queue.reserve(1, tubes=["a", "b"], count=6, fair=True) == [6, 1, 4, 2, 5, 3]
@@ -86,7 +86,7 @@ def test_a_full_or_draining_queue_can_be_emptied(queue):
     assert queue.put(key="k") == 2
 
 
-def test_large_changes_and_results_are_cut_into_steps(queue):
+def test_lease_expiry_purge_and_reserve_do_bounded_work_per_entry(queue):
     for ticket in range(1, 3001):
         queue.put()
         queue.reserve(ticket)
@@ -108,7 +108,7 @@ def test_only_a_temporary_tube_drops_jobs_and_ends_with_its_lease(queue):
     assert queue.ask("tube", tube="b") is None and queue.ask("tube", tube="a")["ready"] == 4
 
 
-def test_a_restore_returns_reserved_jobs_and_reuses_no_id(queue):
+def test_restore_requeues_reserved_jobs_and_reuses_no_job_id(queue):
     queue.put()
     queue.reserve(1)
     queue.at.epoch = 2 * 10**15

@@ -1,4 +1,4 @@
-"""Version 4 of the state machine: bindings stay, unused tubes expire, and a repeated batch is executed once."""
+"""Tests for version 4 of `WorkQueue`: bindings persist, unused tubes expire, and a repeated batch is executed once."""
 
 import pytest
 import queue_machines
@@ -73,7 +73,7 @@ def test_from_version_4_an_unused_tube_expires_with_its_jobs_and_bindings(versio
 
 
 @pytest.mark.parametrize("use", [lambda queue: declare(queue, ttl=10 * S), lambda queue: queue.reserve(1)])
-def test_a_declaration_or_a_poll_restarts_the_timer(queue, use):
+def test_declaring_or_polling_a_tube_restarts_its_expiry_timer(queue, use):
     declare(queue, ttl=10 * S)
     queue.elapse(9)
     assert queue.ask("is_ready", tubes=["a"])
@@ -83,7 +83,7 @@ def test_a_declaration_or_a_poll_restarts_the_timer(queue, use):
 
 
 @pytest.mark.parametrize("user", ["consumer", "waiter", "pin", "reservation"])
-def test_the_timer_rests_until_the_last_user_has_left(queue, user):
+def test_tube_expiry_timer_starts_only_after_the_last_user_has_left(queue, user):
     declare(queue, ttl=10 * S)
     if user == "consumer":
         queue("consume", lease=1, ticket=1, tubes=["a"])
@@ -98,14 +98,14 @@ def test_the_timer_rests_until_the_last_user_has_left(queue, user):
     assert exists_after(queue, 9) and not exists_after(queue, 1)
 
 
-def test_a_declaration_without_an_expiry_removes_it(queue):
+def test_redeclaring_a_tube_without_a_ttl_removes_its_expiry(queue):
     declare(queue, ttl=10 * S)
     declare(queue)
     assert exists_after(queue, 10_000)
 
 
 @pytest.mark.parametrize("lifetime", [{"lease": 1}, {"ttl": S, "if_empty": True}])
-def test_a_dead_workers_tube_ends_after_its_last_job(queue, lifetime):
+def test_dead_workers_tube_is_deleted_only_after_its_last_job(queue, lifetime):
     id = queue.put()
     declare(queue, **lifetime)
     assert exists_after(queue, 200) and queue("delete", id=id)
@@ -127,7 +127,7 @@ def test_a_batch_is_executed_once_however_late_it_is_repeated(queue):
         send(queue, 1, 1)
 
 
-def test_the_receipts_of_senders_that_are_gone_make_room(queue, limit):
+def test_oldest_batch_receipts_are_evicted_at_the_byte_limit(queue, limit):
     limit("receipts.MAX_BYTES", 500)
     for number in range(2, 9):
         outcomes = send(queue, 1, number)

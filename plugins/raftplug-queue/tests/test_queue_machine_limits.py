@@ -1,4 +1,4 @@
-"""The limits of requests, of the state and of one entry's work, each on both sides."""
+"""Tests on both sides of `WorkQueue`'s limits on requests, on the state, and on the work done per log entry."""
 
 import sys
 
@@ -25,7 +25,7 @@ queue, limit = queue_machines.queue, queue_machines.limit
         ("priority", [0, MAX_U32], [-1, MAX_U32 + 1, 1.0, True]),
     ],
 )
-def test_a_field_is_accepted_up_to_its_limit_and_in_its_type_only(queue, field, good, bad):
+def test_put_accepts_each_field_only_with_its_type_and_up_to_its_limit(queue, field, good, bad):
     for value in good:
         assert queue.job(field, queue.put(**{field: value})) == value
     for value in bad:
@@ -33,7 +33,7 @@ def test_a_field_is_accepted_up_to_its_limit_and_in_its_type_only(queue, field, 
             queue.put(**{field: value})
 
 
-def test_a_list_is_accepted_up_to_its_limit(queue):
+def test_touch_accepts_a_ticket_list_only_up_to_max_count(queue):
     assert queue("touch", lease=1, tickets=[1] * MAX_COUNT) == [1] * MAX_COUNT
     for tickets in ([1] * (MAX_COUNT + 1), b"\1"):
         with pytest.raises(ValueError, match="must be a list"):
@@ -43,14 +43,14 @@ def test_a_list_is_accepted_up_to_its_limit(queue):
 # -- limits ------------------------------------------------------------------------------------------------------------
 
 
-def test_the_quota_counts_keys_and_is_filled_to_the_last_byte(queue):
+def test_quota_includes_deduplication_keys_and_can_be_filled_exactly(queue):
     queue.at.max_state_bytes = 400 + 1 + 150 + 2
     with pytest.raises(QuotaExceeded):
         queue.put(key="abc")
     assert queue.put(key="ab") == 1
 
 
-def test_a_draining_queue_takes_only_messages_that_are_transient_or_go_nowhere(queue):
+def test_draining_queue_accepts_only_transient_or_unrouted_messages(queue):
     queue("drain", on=True)
     assert queue.publish() == 0
     queue.bind("a")
@@ -59,7 +59,7 @@ def test_a_draining_queue_takes_only_messages_that_are_transient_or_go_nowhere(q
     assert queue.publish(transient=True) == 1
 
 
-def test_at_the_limit_of_tubes_only_new_ones_are_refused(queue, limit):
+def test_at_max_tubes_only_new_tubes_are_rejected(queue, limit):
     limit("queue.MAX_TUBES", 3)
     queue.put()
     for tube in "ab":
@@ -84,7 +84,7 @@ def test_leases_pins_and_waiters_share_one_limit(queue, limit):
             queue(op, **fields)
 
 
-def test_bindings_are_limited_in_all_and_per_message(queue, limit):
+def test_bindings_are_limited_by_max_bindings_and_max_fanout(queue, limit):
     limit("routes.MAX_BINDINGS", 3)
     limit("routes.MAX_FANOUT", 2)
     for tube in "abb":
@@ -96,14 +96,14 @@ def test_bindings_are_limited_in_all_and_per_message(queue, limit):
         queue.bind("c", "l", "direct")
 
 
-def test_a_batch_ends_once_its_result_is_large(queue, limit):
+def test_batch_stops_executing_requests_once_its_result_reaches_the_size_limit(queue, limit):
     limit("queue._RESULT_BYTES", 1)
     queue.put()
     requests = [{"op": "reserve", "lease": 1, "ticket": 1, "tubes": ["a"]}, {"op": "renew", "lease": 1}]
     assert [len(each) for each in queue("batch", requests=requests)] == [1, 0]
 
 
-def test_a_tick_serves_the_waiters_that_one_entry_had_no_time_for(queue, limit):
+def test_tick_serves_the_waiters_left_over_by_an_entrys_work_limit(queue, limit):
     limit("queue._MAX_WORK", 2)
     queue("pause", tube="a", delay=S, keep=True)
     for ticket in range(1, 7):
@@ -115,7 +115,7 @@ def test_a_tick_serves_the_waiters_that_one_entry_had_no_time_for(queue, limit):
     assert queue.tube("waiting") == 0
 
 
-def test_one_tick_ends_a_bounded_number_of_delays(queue, limit):
+def test_one_tick_makes_a_bounded_number_of_delayed_jobs_ready(queue, limit):
     limit("queue._MAX_WORK", 4)  # A job costs two: its step, and its move.
     for _ in range(5):
         queue.put(delay=S)
@@ -124,7 +124,7 @@ def test_one_tick_ends_a_bounded_number_of_delays(queue, limit):
     assert queue.tube("ready") == 2
 
 
-def test_a_large_lease_ends_in_steps_and_leaves_nothing(queue, limit):
+def test_revoking_a_large_lease_frees_all_its_jobs_and_pins_in_several_steps(queue, limit):
     limit("queue._MAX_WORK", 2)
     for ticket in (1, 2):
         queue.put()

@@ -1,4 +1,4 @@
-"""Who holds a job, and how its reservation, its delay and its holder's lease end."""
+"""Tests for `WorkQueue` reservations: who holds a job, and how reservations, delays and leases end."""
 
 import pytest
 import queue_machines
@@ -12,7 +12,7 @@ queue, limit = queue_machines.queue, queue_machines.limit
 
 
 @pytest.mark.parametrize(("op", "refusal"), [("delete", False), ("bury", False), ("release", None)])
-def test_only_its_lease_and_ticket_end_a_reservation(queue, op, refusal):
+def test_delete_bury_and_release_of_a_reserved_job_require_its_lease_and_ticket(queue, op, refusal):
     queue.put()
     queue.reserve(1)
     before = queue.machine.digest()
@@ -28,7 +28,7 @@ def test_a_job_that_nobody_holds_can_be_deleted_by_anyone_but_not_buried(queue):
     assert queue("delete", id=1, lease=2, ticket=7) and queue.ask("job", id=1) is None
 
 
-def test_a_repeated_reserve_takes_nothing_more(queue):
+def test_reserve_repeated_with_the_same_ticket_takes_no_further_job(queue):
     for _ in range(4):
         queue.put()
     assert (queue.reserve(1, count=2), queue.reserve(2, "b", wait=True)) == ([1, 2], [])
@@ -38,7 +38,7 @@ def test_a_repeated_reserve_takes_nothing_more(queue):
     assert queue.tube("ready") == 2
 
 
-def test_an_older_cancel_does_not_lower_the_fence(queue):
+def test_cancelling_an_older_ticket_keeps_tickets_below_a_newer_cancel_invalid(queue):
     queue("cancel", lease=1, tickets=[5, 3])
     assert queue.reserve(4) is None
 
@@ -49,7 +49,7 @@ def test_a_job_is_reserved_by_id_unless_it_is_missing_or_reserved(queue):
     assert queue("reserve_job", id=1, lease=2, ticket=1) == queue("reserve_job", id=9, lease=2, ticket=2) == []
 
 
-def test_a_reserve_waits_only_if_asked_to_and_without_a_job(queue):
+def test_reserve_waits_only_if_wait_is_set_and_no_job_is_ready(queue):
     queue.put()
     assert [queue.reserve(1, wait=True), queue.reserve(2), queue.reserve(3, "", wait=True)] == [[1], [], []]
     assert queue.ask("totals")["waiting"] == 0
@@ -61,7 +61,7 @@ def test_without_fair_the_oldest_job_of_all_tubes_comes_first(queue):
     assert queue.reserve(1, "ab", count=3) == [1, 2, 3]
 
 
-def test_delays_count_from_the_present_and_are_shown_by_the_wall_clock(queue):
+def test_job_delays_start_now_and_until_reports_wall_clock_time(queue):
     queue.put(delay=2 * S)
     assert (queue.job(), queue.job("until")) == ("delayed", 7002 * S)
     queue.elapse(2)
@@ -72,7 +72,7 @@ def test_delays_count_from_the_present_and_are_shown_by_the_wall_clock(queue):
     assert queue.job("until", queue.put()) == 0
 
 
-def test_a_tick_ends_only_what_is_due(queue):
+def test_tick_expires_only_the_timers_that_are_due(queue):
     queue.put(ttr=S)
     queue.put(delay=2 * S)
     queue.reserve(1)
@@ -82,7 +82,7 @@ def test_a_tick_ends_only_what_is_due(queue):
     assert (queue.job(id=2), queue.tube("until")) == ("delayed", 7002 * S)
 
 
-def test_touch_restarts_only_a_running_timer_and_names_the_tickets_without_jobs(queue):
+def test_touch_restarts_only_running_ttr_timers_and_returns_tickets_without_jobs(queue):
     for ticket, untimed in ((1, False), (2, True)):
         queue.put(ttr=2 * S)
         queue.reserve(ticket, untimed=untimed)
@@ -114,7 +114,7 @@ def test_the_count_of_attempts_stops_at_its_maximum(queue, limit):
         queue("release", id=1, lease=1, ticket=ticket)
 
 
-def test_a_key_is_taken_only_while_its_job_exists(queue):
+def test_deduplication_key_applies_only_while_its_job_exists(queue):
     assert [queue.put(key=key) for key in ("k", "l", "k")] == [1, 2, 1]
     queue("delete", id=1)
     assert queue.put(key="k") == 3

@@ -1,4 +1,4 @@
-"""Version 2 of the state machine: results, chords, room for workers, logged starts, and names that are freed."""
+"""Tests for versions 2 and 3 of `WorkQueue`: results, chords, quota headroom, logged task starts, and tube cleanup."""
 
 import pytest
 from queue_machines import Driven, S
@@ -32,7 +32,7 @@ def value(queue, key):
     return (found := queue.ask("part", key=key, number=0)) and found[2]
 
 
-def test_version_1_knows_none_of_this_and_keeps_its_layout():
+def test_version_1_rejects_version_2_requests_and_keeps_its_snapshot_layout():
     old = Driven()
     with pytest.raises(ValueError, match="unknown field 'room'"):
         old.put(room="work")
@@ -43,7 +43,7 @@ def test_version_1_knows_none_of_this_and_keeps_its_layout():
     assert (copy.agreed, copy.offline_transition()) == (1, None)
 
 
-def test_workers_pass_a_drain_and_the_quota_and_commands_pass_workers(queue, monkeypatch):
+def test_worker_puts_bypass_drain_and_quota_and_control_puts_have_further_headroom(queue, monkeypatch):
     monkeypatch.setattr(room, "_WORK_BYTES", 0)
     queue.at.max_state_bytes = 1000
     queue("drain", on=True)
@@ -57,7 +57,7 @@ def test_workers_pass_a_drain_and_the_quota_and_commands_pass_workers(queue, mon
     assert queue.put(room="control") == 4
 
 
-def test_a_job_that_its_task_has_held_back_outlasts_the_acknowledgement(queue):
+def test_job_buried_with_hold_back_is_not_deleted_by_its_acknowledgement(queue):
     queue.put()
     queue.reserve(1)
     held = {"id": 1, "lease": 1, "ticket": 1}
@@ -67,7 +67,7 @@ def test_a_job_that_its_task_has_held_back_outlasts_the_acknowledgement(queue):
 
 
 @pytest.mark.parametrize(("starts", "state"), [(False, "ready"), (True, "buried")])
-def test_only_a_started_delivery_is_an_attempt(queue, starts, state):
+def test_lazy_reservation_uses_an_attempt_only_after_start(queue, starts, state):
     assert queue.reserve(1, wait=True, lazy=True, untimed=True) == []
     queue.put(attempts=1)
     assert queue.ask("granted", lease=1, ticket=1, lazy=True)[0][-2:] == [1, True]
@@ -77,7 +77,7 @@ def test_only_a_started_delivery_is_an_attempt(queue, starts, state):
     assert not queue("start", id=1, lease=1, ticket=1)
 
 
-def test_a_job_that_was_started_once_is_not_delivered_again_unless_it_is_returned_unused(queue):
+def test_job_started_with_once_is_not_redelivered_unless_released_as_unused(queue):
     queue.put()
     queue.reserve(1, lazy=True)
     queue("start", id=1, lease=1, ticket=1, once=True)
@@ -106,7 +106,7 @@ def test_unread_messages_of_a_temporary_tube_expire(queue):
     assert queue.machine.size == 0
 
 
-def test_the_parts_of_a_message_end_with_its_last_copy_or_unused(queue):
+def test_staged_message_parts_are_freed_with_the_last_copy_or_expire_if_unused(queue):
     for tube in "ab":
         queue("bind", tube=tube, exchange="x", kind="fanout", pattern="")
     for key in ("used", "used", "unused"):
@@ -137,7 +137,7 @@ def test_a_chord_stores_each_message_of_its_callback_once(queue):
     assert not len(queue.machine.values)
 
 
-def test_the_names_of_empty_queues_make_room(queue, monkeypatch):
+def test_empty_unused_queues_are_evicted_at_the_tube_and_binding_limits(queue, monkeypatch):
     monkeypatch.setattr(rules, "MAX_TUBES", 5)
     monkeypatch.setattr(routes, "MAX_BINDINGS", 9)
     declare(queue, "full")
@@ -151,7 +151,7 @@ def test_the_names_of_empty_queues_make_room(queue, monkeypatch):
     assert {row[0] for row in queue.ask("bindings")} == {"full", "consumed", "topic", "48", "49"}
 
 
-def test_a_departed_workers_queue_ends_once_it_is_empty(queue):
+def test_departed_workers_queue_is_deleted_once_it_is_empty(queue):
     queue("bind", tube="w", exchange="", pattern="w", **DIRECT, lease=1)
     queue("bind", tube="w", exchange="direct", pattern="w", **DIRECT, lease=1, keeps_jobs=True)
     queue("consume", lease=1, ticket=1, tubes=["w"])
@@ -169,7 +169,7 @@ def test_ordered_tubes_are_emptied_one_after_the_other(queue):
 
 
 @pytest.mark.parametrize("is_held_back", [False, True])
-def test_from_version_3_a_worker_whose_lease_has_ended_settles_its_job(queue, is_held_back):
+def test_from_version_3_a_worker_whose_lease_ended_can_delete_or_hold_back_its_job(queue, is_held_back):
     first = {"id": queue.put(tube="t"), "lease": 71, "ticket": 1}
     for lease in (71, 72, 73):
         queue("grant", lease=lease, ttl=60 * S)
@@ -189,7 +189,7 @@ def test_from_version_3_a_worker_whose_lease_has_ended_settles_its_job(queue, is
     assert queue("delete", **first, late=True) != is_held_back
 
 
-def test_the_key_of_a_chord_stays_with_its_first_sending(queue):
+def test_chord_key_can_be_reopened_only_by_its_first_submission(queue):
     queue.at.version = 3
     queue.machine.upgraded(queue.at)
     assert queue("open", key="c", sending="first")

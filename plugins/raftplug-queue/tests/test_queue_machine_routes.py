@@ -1,4 +1,4 @@
-"""How long a tube lives, and which tubes get a message."""
+"""Tests for how long a `WorkQueue` tube exists, and for which tubes receive a published message."""
 
 import pytest
 import queue_machines
@@ -27,14 +27,14 @@ def test_an_empty_tube_lives_while_it_is_the_default_or_pinned_or_bound(queue):
     assert [each["tube"] for each in queue.ask("tubes")] == ["default", "shared"]
 
 
-def test_a_tube_with_only_a_waiter_is_shown_until_that_leaves(queue):
+def test_tube_with_only_a_waiter_exists_until_the_waiter_cancels(queue):
     queue.reserve(1, wait=True)
     assert (queue.tube("waiting"), queue.tube("oldest"), queue.tube("until")) == (1, 0, 0)
     queue("cancel", lease=1, tickets=[1])
     assert queue.ask("tube", tube="a") is None
 
 
-def test_a_pause_needs_a_tube_and_one_of_no_length_ends_a_pause(queue):
+def test_pause_requires_an_existing_tube_and_a_zero_delay_unpauses(queue):
     queue.put()
     queue("pin", lease=1, add=["b"])
     assert [queue("pause", tube=tube, delay=S) for tube in "abc"] == [True, True, False]
@@ -42,7 +42,7 @@ def test_a_pause_needs_a_tube_and_one_of_no_length_ends_a_pause(queue):
     assert queue.reserve(1) == [1]
 
 
-def test_a_message_goes_where_its_key_matches(queue):
+def test_publish_routes_by_direct_topic_and_fanout_bindings(queue):
     for tube, pattern in (("direct", "a.b"), ("topic", "a.*"), ("fanout", "other")):
         assert queue.bind(tube, pattern, tube) == 0
     assert [queue.publish(key) for key in ("a.b", "a.c", "b")] == [3, 2, 1]
@@ -50,7 +50,7 @@ def test_a_message_goes_where_its_key_matches(queue):
 
 
 @pytest.mark.parametrize("claim", ["bound before", "bound after", "pinned"])
-def test_a_tube_that_another_claims_keeps_its_jobs_when_a_lease_ends(queue, claim):
+def test_temporary_tube_keeps_its_jobs_after_its_lease_if_otherwise_bound_or_pinned(queue, claim):
     if claim == "bound before":
         queue.bind("a")
     queue.bind("a", lease=1)
@@ -64,7 +64,7 @@ def test_a_tube_that_another_claims_keeps_its_jobs_when_a_lease_ends(queue, clai
 
 
 @pytest.mark.parametrize("again", [False, True])
-def test_a_temporary_tube_ends_with_its_lease_also_if_it_was_declared_again_while_it_was_deleted(queue, again):
+def test_temporary_tube_ends_with_its_lease_even_if_redeclared_during_its_deletion(queue, again):
     queue.bind("a", lease=1)
     queue.put()
     queue("revoke", lease=1)

@@ -1,4 +1,4 @@
-"""The quick starts and the commands work as printed."""
+"""Tests that the quick starts of queue.md and celery.md, and the `raftplug queue` commands, work as printed."""
 
 import json
 import re
@@ -34,7 +34,7 @@ def test_the_quick_starts_run_as_printed(cluster, tmp_path):
 
 
 @pytest.mark.slow
-def test_the_commands_change_and_show_a_tube(cluster):
+def test_queue_commands_put_peek_kick_stats_and_drain_work_against_a_cluster(cluster):
     def run(line, group="queue"):
         return invoke("queue", *line.split(), "--redis", cluster.redis, "--group", group)
 
