@@ -1,9 +1,9 @@
-"""Watchers and nodes that are killed: every change is seen once, in order.
+"""Kills watcher and node processes, and checks that each watcher sees every change once and in order.
 
     python plugins/raftplug-kv/tests/killed_processes.py --seconds 60
 
-Every 100 ms one of three nodes and three watchers gets a SIGKILL; it starts again soon, a watcher behind the last
-revision in its file.  All changes are of watched keys, so the file must have each revision once, with all of its keys.
+Every 100 ms, one of three nodes and three watchers gets a SIGKILL, and soon restarts.  A watcher resumes after the last
+revision in its file.  All changes are to watched keys, so the file must have each revision once, with all of its keys.
 """
 
 from __future__ import annotations
@@ -41,11 +41,11 @@ class Outcome(NamedTuple):
     """What is in the files after a run.
 
     Attributes:
-        kills: of nodes and of watchers.
-        elections: terms that the nodes have had.
-        revisions: changes of the store, each of which every watcher must have.
-        acknowledged: those of them that a writer knows.
-        violations: each one in words.
+        kills: how many nodes and how many watchers were killed.
+        elections: the final Raft term.
+        revisions: the number of changes to the store, all of which every watcher must have seen.
+        acknowledged: how many of those changes were acknowledged to a writer.
+        violations: a description of each violation.
     """
 
     kills: dict[str, int]
@@ -78,7 +78,7 @@ def watch(url: str, directory: Path, id: str) -> None:
 
 
 def write(url: str, directory: Path, id: str) -> None:
-    """Put one to three keys at a time.  Each value is there once."""
+    """Put one to three keys at a time.  No key gets the same value twice."""
 
     def run(name: str) -> None:
         with (directory / f"{name}.acknowledged").open("ab", buffering=0) as output:
@@ -149,7 +149,7 @@ class Run:
 
 
 def run(seconds: float) -> Outcome:
-    """Kill processes for so many seconds, and compare what the watchers have seen."""
+    """Kill processes for `seconds`, and check what the watchers have seen."""
     with tempfile.TemporaryDirectory(prefix="raftplug-killed-") as name, EmbeddedServer() as server:
         directory, processes = Path(name), Run(server.url, Path(name))
         try:
@@ -183,7 +183,7 @@ def wait_for(directory: Path, last: int) -> None:
 
 
 def compare(seen: list[Any], last: int, acknowledged: list[Any]) -> list[str]:
-    """What is wrong with the changes that a watcher has seen."""
+    """Return the violations in the changes that one watcher has seen."""
     found = [revision for revision, _ in seen]
     if not found:
         return ["nothing was seen"]

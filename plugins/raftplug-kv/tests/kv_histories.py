@@ -2,8 +2,8 @@
 
     python plugins/raftplug-kv/tests/kv_histories.py --seeds 1000
 
-What must hold, of one run: the operations are linearizable, and each watcher has seen the changes of every revision,
-once and in order.
+In every run, the operations must be linearizable, and each watcher must see the changes of every revision, once and in
+order.
 """
 
 from __future__ import annotations
@@ -39,10 +39,10 @@ SETTINGS = Settings(snapshot_entries=50, keep_entries=5)
 
 
 class History:
-    """A run, and what its clients saw.
+    """One simulated run, and the results that its clients observed.
 
     Attributes:
-        operations: with their answers.
+        operations: the requests, with their responses.
         seen: the events that each watcher got.
     """
 
@@ -62,14 +62,14 @@ class History:
     # -- what clients do, until the end ----------------------------------------------------------------------------
 
     def repeat(self, client: FakeClient, once: Callable[[], Steps[None]]) -> Steps[None]:
-        """Do something again and again, also after it failed or was cancelled."""
+        """Repeat an action until the run ends, even after the action fails or is cancelled."""
         while not self.is_ending:
             with suppress(*FAILURES):
                 yield from once()
                 yield client.sleep_async(self.random.choice((0.01, 0.1, 1)))
 
     def operate(self, client: FakeClient) -> Steps[None]:
-        """Send one request, and keep it with its answer."""
+        """Send one request, and record it with its response."""
         request, called = self.request(), self.world.now
         ask = client.read_async if request["op"] == "range" else client.propose_async
         try:
@@ -95,7 +95,7 @@ class History:
         return self.random.choice(requests)
 
     def watch(self, client: FakeClient) -> Steps[None]:
-        """Wait for changes behind those that were seen."""
+        """Wait for the changes after those that the client has already seen."""
         request = {"op": "watch", **ALL, "cursor": self.cursors[client.id]}
         answer = yield client.wait_async(request, self.random.choice((0.5, 5)))
         if answer is not None:

@@ -1,4 +1,4 @@
-"""What both of etcd's services share: locks of callers that give up, and requests that never reach the log."""
+"""Tests for the code that etcd's HTTP and gRPC services share: cancelled lock calls, and rejected requests."""
 
 import asyncio
 
@@ -47,7 +47,7 @@ def play(scenario):
 @pytest.mark.slow
 @pytest.mark.parametrize("second", ["n1", "n2"])
 @pytest.mark.parametrize("order", [1, -1])
-def test_overlapping_calls_that_all_give_up_leave_the_queue(second, order):
+def test_overlapping_lock_calls_of_one_lease_leave_no_key_if_all_are_cancelled(second, order):
     async def scenario(services):
         await services.lock(A)
         for call in [await services.lock(B), await services.lock(B, second)][::order]:
@@ -61,7 +61,7 @@ def test_overlapping_calls_that_all_give_up_leave_the_queue(second, order):
 @pytest.mark.slow
 @pytest.mark.parametrize("second", ["n1", "n2"])
 @pytest.mark.parametrize("is_late", [False, True])
-def test_a_call_that_gives_up_never_ends_a_lock_that_another_was_told_of(second, is_late, monkeypatch):
+def test_cancelled_lock_call_keeps_a_lock_granted_to_another_call_of_the_same_lease(second, is_late, monkeypatch):
     async def scenario(services):
         await services.lock(A)
         winner = await services.lock(B)
@@ -81,7 +81,7 @@ def test_a_call_that_gives_up_never_ends_a_lock_that_another_was_told_of(second,
 
 @pytest.mark.slow
 @pytest.mark.parametrize("step", ["write", "wait"])
-def test_a_call_that_gives_up_in_an_outage_leaves_the_queue_after_it(step, monkeypatch):
+def test_lock_call_cancelled_during_an_outage_removes_its_key_afterwards(step, monkeypatch):
     async def scenario(services):
         cluster = services.cluster
         leader = await asyncio.to_thread(cluster.leader)
@@ -90,7 +90,7 @@ def test_a_call_that_gives_up_in_an_outage_leaves_the_queue_after_it(step, monke
         call = await services.lock(B, leader) if step == "wait" else None
         for id in others:
             await asyncio.to_thread(cluster.kill, id)
-        monkeypatch.setattr(services.backends[leader], "ask", lambda _: asyncio.sleep(0))  # Its read came before.
+        monkeypatch.setattr(services.backends[leader], "ask", lambda _: asyncio.sleep(0))  # As if already read.
         assert (call or await services.lock(B, leader)).cancel()
         await asyncio.sleep(40)
         await asyncio.to_thread(cluster.restart, others[0])
@@ -107,7 +107,7 @@ PUT = {"op": "put", "key": b"k"}
     "request_",
     [{"op": "put", "key": b""}, {"op": "delete_range"}, *({"op": "txn", "success": [PUT] * n} for n in (2, 129))],
 )
-def test_a_request_that_can_never_succeed_is_not_logged(request_, monkeypatch):
+def test_request_that_can_never_succeed_is_rejected_before_it_reaches_the_log(request_, monkeypatch):
     async def scenario(services):
         monkeypatch.setattr(Machine, "apply_at", lambda *_: None)
         with pytest.raises(InvalidRequest, match="etcdserver: "):
@@ -116,12 +116,12 @@ def test_a_request_that_can_never_succeed_is_not_logged(request_, monkeypatch):
     play(scenario)
 
 
-def test_the_operations_of_a_txn_are_counted_before_they_are_read():
+def test_txn_operation_limit_is_checked_before_the_operations_are_parsed():
     with pytest.raises(InvalidRequest, match="too many operations"):
         read("txn", {"success": [{"requestTxn": {"compare": ["invalid"] * 128}}]}, txn_ops=128)
 
 
-def test_a_txn_whose_response_is_too_large_is_not_reported_as_refused_if_it_was_applied():
+def test_applied_txn_with_a_too_large_response_gets_status_unavailable():
     async def scenario(services):
         requests = [{**PUT, "value": bytes(1 << 20)}, *[{"op": "range", "key": b"k"}] * 10]
         with pytest.raises(TooLarge) as raised:

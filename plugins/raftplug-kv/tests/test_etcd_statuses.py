@@ -1,4 +1,4 @@
-"""The status of a refusal is given only to a call that has changed nothing."""
+"""Tests that an etcd call gets the status code of a rejection only if it has changed nothing."""
 
 import asyncio
 from unittest.mock import AsyncMock, Mock
@@ -13,7 +13,7 @@ from raftplug.outcomes import set_executed
 
 
 @pytest.mark.parametrize(("kind", "code"), [(InvalidArgument, 3), (QuotaExceeded, 8), (TooLarge, 3), (Unavailable, 14)])
-def test_a_call_that_may_have_run_is_not_reported_as_refused(kind, code):
+def test_status_of_an_error_with_unknown_outcome_is_unavailable_not_a_rejection(kind, code):
     refused = status_of(kind("a"))
     unknown = status_of(set_executed(kind("a"), None))
     assert refused[1] == code
@@ -21,7 +21,7 @@ def test_a_call_that_may_have_run_is_not_reported_as_refused(kind, code):
     assert unknown != refused
 
 
-def test_a_call_whose_header_cannot_be_made_may_have_run():
+def test_failure_to_build_the_response_header_has_an_unknown_outcome():
     error = Unavailable("the node stops")
     assert was_executed(error) is False
     node = Mock(settings=Settings(), status=Mock(side_effect=error), read_async=AsyncMock())

@@ -1,4 +1,4 @@
-"""The records of dicts keep to their budget, and decide how a typed value is stored and shown."""
+"""Tests for the catalog of `DistributedDict` prefixes: its size budget, and how entered text is stored and shown."""
 
 import pytest
 from raftplug_kv import KV, DistributedDict
@@ -14,7 +14,7 @@ from raftplug.testing import VirtualCluster
 
 
 @pytest.mark.parametrize(("quota", "kept"), [(16 * 2 * (1 + KEY_BYTES), b"ade"), (0, b"abcde")])
-def test_only_the_implicit_records_beyond_the_budget_are_dropped(quota, kept):
+def test_make_room_drops_only_implicit_dict_records_beyond_the_budget(quota, kept):
     formats = Formats()
     for prefix in b"a b c d e".split():
         formats.add(prefix, is_implicit=True)
@@ -33,7 +33,7 @@ def test_a_full_store_refuses_the_record_of_a_new_dict_but_not_of_a_known_one():
             Catalog(kv).record(b"b" * 1_000)
 
 
-def test_text_is_quoted_only_in_a_dict_also_if_it_was_typed_before_the_dict_existed():
+def test_catalog_quotes_text_only_in_a_dict_even_if_entered_before_the_dict_existed():
     with VirtualCluster("kv") as cluster:
         kv, warned = KV(cluster.client), []
         catalog, puts = Catalog(kv), [put(b"d/early", b"False"), put(b"plain", b"green"), put(b"raw", b"\xff")]

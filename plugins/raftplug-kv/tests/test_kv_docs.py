@@ -1,4 +1,4 @@
-"""The examples of docs/kv.md do what it says, from top to bottom on one store."""
+"""Runs the examples of docs/kv.md from top to bottom on one store, and compares their output with the page."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ PAGE = Path(__file__).parents[3] / "docs" / "kv.md"
 
 
 def examples() -> Iterator[tuple[str, str]]:
-    """Each command, or piece of Python, with what it prints."""
+    """Yield each command or Python snippet with its expected output."""
     blocks = re.findall(r"^```(\w*)\n(.*?)^```$", PAGE.read_text(), re.MULTILINE | re.DOTALL)
     for (language, text), (_, following) in zip(blocks, [*blocks[1:], ("", "$ ")], strict=True):
         if language == "python":

@@ -1,4 +1,4 @@
-"""What clients see while nodes, watchers, messages and clocks fail.  Both programs run longer on demand."""
+"""Short runs of the fault-injection programs `kv_histories.py` and `killed_processes.py`, and a test of the checker."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def test_transactions_are_linearizable_and_watchers_miss_nothing_under_faults(se
     assert len(history.operations) > 50
 
 
-def test_a_history_with_a_stale_or_wrong_answer_is_found() -> None:
+def test_linearizability_checker_detects_stale_reads() -> None:
     put = {"op": "put", "key": b"k", "value": b"1"}
     get = {"op": "range", "key": b"k"}
     absent: dict[str, Any] = {"revision": 1, "count": 0, "more": False, "kvs": []}
@@ -44,7 +44,7 @@ def test_a_history_with_a_stale_or_wrong_answer_is_found() -> None:
 @pytest.mark.process
 @pytest.mark.slow
 @pytest.mark.every_commit
-def test_watchers_and_nodes_that_are_killed_miss_no_change() -> None:
+def test_watchers_miss_no_change_when_watcher_and_node_processes_are_killed() -> None:
     program = Path(__file__).with_name("killed_processes.py")
     done = subprocess.run(
         [sys.executable, str(program), "--seconds", "3"], capture_output=True, text=True, timeout=100, check=False

@@ -1,4 +1,4 @@
-"""History across compactions, restores, upgrades and snapshot layouts."""
+"""Tests for the kv machine's revision history across compactions, restores, upgrades and snapshot layouts."""
 
 from random import Random
 from types import SimpleNamespace
@@ -44,7 +44,7 @@ class Group:
 @pytest.mark.slow
 @pytest.mark.parametrize("is_exact", [True, False])
 @pytest.mark.parametrize("seed", range(10))
-def test_a_watch_fails_if_it_missed_something_and_else_gets_every_event(seed, is_exact, monkeypatch):
+def test_watch_gets_every_event_or_raises_out_of_range_if_compaction_dropped_some(seed, is_exact, monkeypatch):
     if not is_exact:
         monkeypatch.setattr("raftplug_kv.traces._MAX_SPANS", 2)
         monkeypatch.setattr("raftplug_kv.traces._KEY_BYTES", 1)
@@ -93,7 +93,7 @@ def test_one_compaction_frees_replaced_and_deleted_values():
     assert len(group.restart()) < 2_000
 
 
-def test_a_watch_that_is_a_moment_behind_survives_compactions():
+def test_slightly_lagging_watch_survives_compactions():
     group = Group()
     for _ in range(5):
         group.do("compact", revision=group.do("put", key=b"a", value=b"secret"))
@@ -102,7 +102,7 @@ def test_a_watch_that_is_a_moment_behind_survives_compactions():
     assert b"secret" not in group.restart() and group.machine.due() is None
 
 
-def test_a_quiet_watch_survives_any_number_of_deleted_keys_in_bounded_memory():
+def test_watch_of_an_unchanged_range_survives_compacted_deletes_in_bounded_memory():
     group = Group()
     for round in range(5):
         group.do("put_all", items=[[b"jobs/%d/%d" % (round, number), b""] for number in range(2_000)])
@@ -112,7 +112,7 @@ def test_a_quiet_watch_survives_any_number_of_deleted_keys_in_bounded_memory():
     assert group.ask("watch", key=b"quiet/", range_end=b"quiet0", cursor=[2])[1]["events"] == []
 
 
-def test_revisions_that_a_restore_lost_are_refused_and_history_stays():
+def test_revisions_skipped_by_a_restore_are_rejected_and_older_history_is_kept():
     group = Group()
     group.do("put", key=b"a", value=b"old")
     group.restore(10**15)
@@ -125,14 +125,14 @@ def test_revisions_that_a_restore_lost_are_refused_and_history_stays():
 
 
 @pytest.mark.parametrize("items", [{}, {"a": None, "b": [1]}, {"values": 1, "leases": 2, "store": 3}])
-def test_layout_1_is_loaded(items):
+def test_snapshot_in_layout_1_can_be_loaded(items):
     streamed, plain = Machine(), Machine()
     streamed.load_snapshot(1, 1, (msgpack.packb(each) for item in items.items() for each in item))
     plain.set_snapshot(Snapshot(1, 1, items))
     assert dict(streamed.query({"op": "texts"})["items"]) == dict(plain.query({"op": "texts"})["items"]) == items
 
 
-def test_layout_2_is_written_until_the_upgrade_and_a_newer_one_is_named():
+def test_snapshot_layout_2_is_written_before_the_upgrade_and_layout_5_is_rejected():
     assert b"".join(Machine().stream_snapshot(1, 1)) == b"".join(map(msgpack.packb, [None, [0, []], [1, -1, 2, 0]]))
     with pytest.raises(ValueError, match="layout 5"):
         Machine().load_snapshot(1, 1, iter([msgpack.packb({"layout": 5})]))
@@ -140,14 +140,14 @@ def test_layout_2_is_written_until_the_upgrade_and_a_newer_one_is_named():
         Machine().set_snapshot(Snapshot(1, 1, [{"layout": 5}]))
 
 
-def test_a_transition_that_the_first_release_refused_is_refused_when_replayed():
+def test_bytes_key_put_that_the_first_release_rejected_is_still_rejected_on_replay():
     at = ApplyContext()
     at.client = 7
     with pytest.raises(ValueError, match="key must be a string"):
         Machine().apply_at({"op": "put", "key": b"a", "value": b""}, at)
 
 
-def test_kv_without_a_client_is_a_machine_that_can_be_subclassed():
+def test_kv_class_without_a_client_is_a_deprecated_subclassable_state_machine():
     class Doubling(KV):
         def apply_transition(self, transition):
             return super().apply_transition({**transition, "value": 2 * transition["value"]})
@@ -160,7 +160,7 @@ def test_kv_without_a_client_is_a_machine_that_can_be_subclassed():
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("seed", range(3))
-def test_plain_puts_and_raw_snapshots_keep_the_history_of_version_2(seed):
+def test_machine_version_3_keeps_the_same_history_as_version_2_across_restarts(seed):
     random, old, new = Random(seed), Group(), Group()
     for step in range(60):
         if step == 20:

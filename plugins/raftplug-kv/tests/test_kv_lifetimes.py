@@ -1,4 +1,4 @@
-"""Dicts last until they are dropped, and watches until they are closed."""
+"""Tests for how long the records of `DistributedDict` prefixes last, and for closing watches."""
 
 import asyncio
 import inspect
@@ -23,7 +23,7 @@ def virtual():
 
 
 @pytest.mark.parametrize(("version", "kept"), [(3, 76), (4, 1_100)])
-def test_only_old_logs_forget_empty_dicts(version, kept):
+def test_empty_dict_records_are_evicted_at_version_3_but_kept_at_version_4(version, kept):
     machine = Machine()
     at = ApplyContext()
     at.version = version
@@ -34,7 +34,7 @@ def test_only_old_logs_forget_empty_dicts(version, kept):
 
 
 @pytest.mark.parametrize("version", [3, 4])
-def test_only_old_logs_batch_answers_that_are_too_large_together(version):
+def test_batch_skips_a_request_with_an_oversized_response_from_version_4(version):
     machine = Machine()
     at = ApplyContext()
     at.version = version
@@ -63,13 +63,13 @@ def test_a_dropped_dict_is_recorded_again_when_it_is_used(virtual):
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("make", [AsyncKV.watch, AsyncKV.watch_revisions])
-def test_frameworks_recognize_a_watch_as_an_asynchronous_generator(virtual, make):
+def test_inspect_recognizes_an_async_kv_watch_as_an_async_generator(virtual, make):
     watch = make(AsyncKV(virtual.client), b"quiet")
     assert inspect.isasyncgen(watch) and not watch.ag_running
 
 
 @pytest.mark.slow
-def test_an_update_that_fills_the_store_admits_that_it_stored_a_part(virtual):
+def test_dict_update_over_the_quota_reports_whether_it_stored_some_items(virtual):
     items = DistributedDict(virtual.client, "items/")
     for prefix, answer in (("first", None), ("second", False)):
         before = len(items)
@@ -125,7 +125,7 @@ def test_closing_a_watch_ends_the_task_that_waits_for_it(virtual, make, by_threa
     virtual.run(run())
 
 
-def test_new_dicts_displace_only_empty_ones_that_nobody_declared():
+def test_new_dict_records_evict_only_empty_undeclared_dicts():
     machine, restarted, at = Machine(), Machine(), ApplyContext()
     at.version, at.max_state_bytes = 5, 64 << 10
     machine.upgraded(at)

@@ -1,4 +1,4 @@
-"""A snapshot is loaded in whole blocks, whatever the order and the history of its keys."""
+"""Tests that `Store` loads a snapshot in whole blocks, whatever the order and the history of its keys."""
 
 import random
 
@@ -10,7 +10,7 @@ from raftplug.testing import VirtualCluster
 
 
 def parts_of(keys, versions):
-    """Each key is written `versions` times, and every third is then deleted."""
+    """Yield snapshot parts in which each key is written `versions` times, and every third key is then deleted."""
     last = versions + 2
     deleted = sorted(keys)[::3]
     yield [last, 0, 2, versions + 1]
@@ -22,7 +22,7 @@ def parts_of(keys, versions):
 
 
 @pytest.mark.parametrize(("count", "versions"), [(1, 1), (340, 1), (341, 2), (1_100, 3), (3, 400)])
-def test_keys_in_any_order_as_release_0_1_1_wrote_them_are_all_found(count, versions):
+def test_store_loads_all_keys_of_an_unsorted_snapshot_from_release_0_1_1(count, versions):
     keys = [b"%04d" % number for number in range(count)]
     store, again = Store(), Store()
     store.restore(parts_of(random.Random(1).sample(keys, count), versions), [])
@@ -39,7 +39,7 @@ def test_after_a_restart_an_old_lease_does_not_delete_a_key_that_was_put_again()
         lease = kv.grant(600)
         kv.put(b"a", b"leased", lease)
         for id in [*cluster.nodes]:
-            cluster.nodes.pop(id).stop()  # Which saves a snapshot.
+            cluster.nodes.pop(id).stop()  # Stopping saves a snapshot.
             cluster.restart(id)
         kv.delete(b"a", b"b")
         kv.put(b"a", b"kept")
@@ -48,7 +48,7 @@ def test_after_a_restart_an_old_lease_does_not_delete_a_key_that_was_put_again()
 
 
 @pytest.mark.parametrize(("count", "versions"), [(2_000, 1), (200, 30), (1, 300)])
-def test_loaded_blocks_and_saved_pieces_are_bounded(monkeypatch, count, versions):
+def test_loaded_key_blocks_and_saved_snapshot_parts_are_bounded_in_size(monkeypatch, count, versions):
     monkeypatch.setattr("raftplug_kv.store._RAW_BYTES", 1_000)
     store = Store()
     store.restore(parts_of([b"%04d" % number for number in range(count)], versions), [])

@@ -1,4 +1,4 @@
-"""The kv machine behaves like a dict, keeps its values to itself, and refuses before it changes anything."""
+"""Tests for the kv state machine without nodes: a dict as the model, snapshots, digests, watches and invalid input."""
 
 from __future__ import annotations
 
@@ -35,14 +35,14 @@ transitions = st.one_of(
 
 
 class KV(Machine):
-    """With a method for transitions that do not depend on time."""
+    """The kv machine with `apply_transition`, for transitions that do not depend on time."""
 
     def apply_transition(self, transition: Any) -> Any:
         return self.apply_at(transition, ApplyContext())
 
 
 def model(state: dict[str, Any], transition: dict[str, Any]) -> Any:
-    """What the README says, over a plain dict; equality is that of repr, as plain data has no other surprises."""
+    """Apply a transition to a plain dict, as the README specifies.  Plain data can be compared by its repr."""
     op, key, value = transition["op"], transition["key"], transition.get("value")
     if op == "put":
         state[key] = value
@@ -79,13 +79,13 @@ def outcome(function: Any, *arguments: Any) -> Any:
 @pytest.mark.slow
 @pytest.mark.sim
 @pytest.mark.parametrize("check", checks("kv"), ids=str)
-def test_it_keeps_the_contract_of_a_state_machine(check: Check) -> None:
+def test_kv_machine_passes_the_state_machine_contract_checks(check: Check) -> None:
     check()
 
 
 @pytest.mark.slow
 @pytest.mark.sim
-def test_it_keeps_the_contract_with_the_transitions_of_a_strategy() -> None:
+def test_kv_machine_passes_the_contract_checks_with_hypothesis_transitions() -> None:
     """The checks are not parameters, since each worker would draw the examples while it collects."""
     outcomes = list(run(checks(Machine, transitions)))
     assert outcomes and [outcome for outcome in outcomes if outcome.result == FAILED] == []
@@ -93,7 +93,7 @@ def test_it_keeps_the_contract_with_the_transitions_of_a_strategy() -> None:
 
 @pytest.mark.slow
 @given(st.lists(transitions, max_size=30), st.integers(0, 30))
-def test_it_behaves_like_a_dict_also_when_restored_from_a_snapshot_at_any_point(
+def test_kv_machine_matches_a_dict_even_if_restored_from_a_snapshot_at_any_point(
     history: list[dict[str, Any]], restored_at: int
 ) -> None:
     machine, state = KV(), {}
@@ -111,7 +111,7 @@ def test_it_behaves_like_a_dict_also_when_restored_from_a_snapshot_at_any_point(
 
 @pytest.mark.slow
 @given(st.lists(transitions, max_size=10), st.lists(transitions, max_size=10))
-def test_a_snapshot_does_not_change_when_the_machine_that_made_it_goes_on(
+def test_snapshot_is_not_changed_by_later_transitions(
     before: list[dict[str, Any]], after: list[dict[str, Any]]
 ) -> None:
     machine, twin = KV(), KV()
@@ -129,7 +129,7 @@ def test_a_snapshot_does_not_change_when_the_machine_that_made_it_goes_on(
 
 @pytest.mark.slow
 @given(st.lists(transitions), st.lists(st.booleans()), st.integers(0, 5))
-def test_the_digest_is_the_same_wherever_the_items_are_whenever_it_was_asked_for(
+def test_digest_depends_only_on_the_items_not_on_restores_or_earlier_digest_calls(
     history: list[dict[str, Any]], asked: list[bool], restored_at: int
 ) -> None:
     machine, silent, restored = KV(), KV(), KV()
@@ -151,7 +151,7 @@ def test_the_digest_is_the_same_wherever_the_items_are_whenever_it_was_asked_for
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("key", ["text {}".format, lambda number: b"%d" % number], ids=["text", "bytes"])
-def test_the_digest_of_many_changes_is_that_of_a_restored_state(key: Any) -> None:
+def test_digest_after_many_puts_equals_that_of_a_loaded_snapshot(key: Any) -> None:
     machine, restored = KV(), KV()
     for number in range(10_000):
         machine.apply_transition({"op": "put", "key": key(number), "value": b""})
@@ -159,7 +159,7 @@ def test_the_digest_of_many_changes_is_that_of_a_restored_state(key: Any) -> Non
     assert machine.digest() == restored.digest()
 
 
-def test_what_a_caller_does_to_a_value_or_an_answer_does_not_reach_the_state() -> None:
+def test_mutating_a_put_value_or_a_query_result_does_not_change_the_state() -> None:
     machine, value = KV(), {"list": [1]}
     machine.apply_transition({"op": "put", "key": "k", "value": value})
     value["list"].append(2)
@@ -208,7 +208,7 @@ def test_a_bad_query_is_refused(query: Any) -> None:
 
 
 @pytest.mark.parametrize("data", [None, [], {1: 2}, "x"])
-def test_a_snapshot_of_something_else_is_refused_and_changes_nothing(data: Any) -> None:
+def test_set_snapshot_rejects_foreign_data_and_changes_nothing(data: Any) -> None:
     machine = KV()
     machine.apply_transition({"op": "put", "key": "k", "value": 1})
     with pytest.raises(ValueError, match="not a snapshot of a kv machine"):
@@ -218,7 +218,7 @@ def test_a_snapshot_of_something_else_is_refused_and_changes_nothing(data: Any) 
 
 @pytest.mark.slow
 @given(values, values)
-def test_same_means_the_same_plain_data(a: Any, b: Any) -> None:
+def test_same_is_true_exactly_for_equal_plain_data(a: Any, b: Any) -> None:
     assert same(a, copy.deepcopy(a))
     assert same(a, b) is same(b, a) is (canonical(a) == canonical(b))
 
@@ -227,22 +227,22 @@ def test_same_means_the_same_plain_data(a: Any, b: Any) -> None:
     ("a", "b"),
     [(True, 1), (1, 1.0), ("1", b"1"), ([True], [1]), ([], {}), (None, False), ({"a": None}, {"b": None})],
 )
-def test_types_count_when_values_are_compared(a: Any, b: Any) -> None:
+def test_same_distinguishes_values_of_different_types(a: Any, b: Any) -> None:
     assert not same(a, b)
 
 
 @pytest.mark.parametrize(("a", "b"), [(math.nan, math.nan), ({"a": 1, "b": [2]}, {"b": [2], "a": 1}), (0.0, -0.0)])
-def test_the_same_data_is_the_same_in_any_order(a: Any, b: Any) -> None:
+def test_same_ignores_dict_order_and_the_sign_of_zero_and_equates_nans(a: Any, b: Any) -> None:
     assert same(a, b)
 
 
-def test_the_plugin_names_its_machine() -> None:
+def test_plugin_hook_registers_the_kv_state_machine() -> None:
     assert raftplug_state_machines() == {"kv": Machine}
 
 
 @pytest.mark.slow
 @given(st.lists(transitions, max_size=20), st.lists(transitions, max_size=10), st.integers(1, 30))
-def test_what_was_streamed_is_the_state_when_it_was_asked_for_however_it_is_cut(
+def test_streamed_snapshot_has_the_state_at_its_start_for_any_chunk_size(
     before: list[dict[str, Any]], after: list[dict[str, Any]], size: int
 ) -> None:
     machine, twin, restored = KV(), KV(), KV()
@@ -260,12 +260,12 @@ def test_what_was_streamed_is_the_state_when_it_was_asked_for_however_it_is_cut(
 
 
 @pytest.mark.parametrize("data", [b"\x01\x02", b"\xa1a", b"\xc0\xc0"])
-def test_a_stream_of_something_else_is_refused(data: bytes) -> None:
+def test_load_snapshot_rejects_a_stream_of_foreign_data(data: bytes) -> None:
     with pytest.raises(ValueError, match="kv machine"):
         KV().load_snapshot(1, 1, iter([data]))
 
 
-def test_a_watch_has_each_revision_whole_and_another_replica_continues_it() -> None:
+def test_watch_returns_whole_revisions_and_its_cursor_works_on_another_replica() -> None:
     machine, other = KV(), KV()
     write = {"op": "txn", "success": [{"op": "put", "key": bytes([key]), "value": bytes(300_000)} for key in range(5)]}
     for _ in range(2):
@@ -293,7 +293,7 @@ def test_a_txn_that_changes_a_key_twice_has_both_events() -> None:
     assert [(now[1], before[1]) for now, before in answer["events"]] == [(b"2", b"1"), (b"", b"1")]
 
 
-def test_an_answer_to_a_watch_costs_what_changed_in_its_range_not_what_changed_elsewhere() -> None:
+def test_watch_query_reads_only_the_revisions_that_changed_its_range() -> None:
     machine = KV()
     for number in range(2_000):
         machine.apply_transition({"op": "put", "key": b"%d" % number, "value": b""})
@@ -304,7 +304,7 @@ def test_an_answer_to_a_watch_costs_what_changed_in_its_range_not_what_changed_e
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_several_transitions_in_one_do_what_each_does_by_itself(seed: int) -> None:
+def test_batched_transitions_have_the_same_effect_as_when_applied_one_by_one(seed: int) -> None:
     random, together, alone = Random(seed), KV(), KV()
     for machine in (together, alone):
         for lease in (1, 2):

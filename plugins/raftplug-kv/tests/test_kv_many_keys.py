@@ -1,4 +1,4 @@
-"""The work of a mirror's update and of a limited range follows what they deliver, not the size of the store."""
+"""Tests that the cost of mirror updates, limited ranges and watches depends on their results, not on store size."""
 
 import random
 from contextlib import ExitStack
@@ -59,7 +59,7 @@ def test_a_limited_range_receives_only_the_keys_that_it_returns(monkeypatch, ans
             assert [each.key for each in store.prefix(b"", limit)] == [row[0] for row in received] == keys[:limit]
 
 
-def test_watchers_that_go_on_share_one_run_of_their_query(monkeypatch):
+def test_watchers_with_the_same_cursor_share_the_evaluation_of_their_query(monkeypatch):
     runs, events = [], reads.events
     monkeypatch.setattr(reads, "events", lambda *arguments: runs.append(1) or events(*arguments))
     with VirtualCluster("kv") as cluster:
@@ -84,13 +84,13 @@ def test_a_watch_as_the_first_call_of_a_client_reports_no_outage(caplog):
         with cluster.client._another() as client:
             assert next(KV(client).watch(b"a", revision=revision)).kv.value == b"1"
             requester = core.Requester(settings=Settings(), generator=random.Random(), send=lambda *_: None)
-            requester.read(b"\xc0", core.Future(), NEVER)  # Before it was told the time.
+            requester.read(b"\xc0", core.Future(), NEVER)  # The requester has not been given the time yet.
             assert [requester.overdue_us(now) for now in (10**9, 10**9 + 5)] == [0, 5]
     assert "cannot reach" not in caplog.text
 
 
 @pytest.mark.parametrize("has_quorum", [True, False])
-def test_heartbeats_pass_between_the_waves_of_an_answer_which_needs_no_quorum(monkeypatch, has_quorum):
+def test_watch_responses_are_sent_in_waves_between_heartbeats_even_without_a_quorum(monkeypatch, has_quorum):
     def drops(source, target, frame):
         if source == leader and (sent or (b"news" in frame and target[0] == "~")):
             sent.append(target[0])

@@ -1,4 +1,4 @@
-"""`Pages` reads a limited range at the cost of its result, and only a node's own replica gets a limit for a page."""
+"""Tests that `Pages` reads a limited range at the cost of its result, and sends a page limit only to its own node."""
 
 from random import Random
 

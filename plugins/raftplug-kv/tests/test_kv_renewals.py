@@ -1,4 +1,4 @@
-"""A client renews its leases together, so that they cost other writers few log entries."""
+"""Tests that a client renews its leases in batches, so that the renewals take few log entries."""
 
 import asyncio
 from unittest.mock import patch
@@ -14,12 +14,12 @@ TTL_S = 9  # Renewed every 3 s.
 
 
 class WithoutJointRenewals(Machine):
-    """As a group that has a member of release 0.2.0."""
+    """Behaves like a group that still has a member of release 0.2.0."""
 
     version = 2
 
 
-def test_many_leases_take_one_entry_for_each_renewal():
+def test_renewals_of_many_leases_share_log_entries():
     def commit_index():
         return max(node["commit"] for node in cluster.client.status()["nodes"])
 
@@ -27,12 +27,12 @@ def test_many_leases_take_one_entry_for_each_renewal():
         leases = [KV(cluster.client).grant(TTL_S) for _ in range(100)]
         before = commit_index()
         cluster.sleep(2 * TTL_S)
-        assert commit_index() - before < 50  # Six rounds, and the entries of logged time.  Singly, there are 600.
+        assert commit_index() - before < 50  # Six rounds, plus entries that log the time.  Unbatched: 600.
         assert not any(lease.lost.done() for lease in leases)
 
 
 @pytest.mark.parametrize("machine", [Machine, WithoutJointRenewals])
-@pytest.mark.parametrize("most_bytes", [1 << 20, 1024])  # 500 ids exceed the second.
+@pytest.mark.parametrize("most_bytes", [1 << 20, 1024])  # 500 ids exceed 1024 bytes.
 def test_only_the_revoked_one_of_many_leases_is_lost(machine, most_bytes):
     with VirtualCluster(machine, settings=Settings(max_transition_bytes=most_bytes)) as cluster:
         kv = KV(cluster.client)
@@ -44,7 +44,7 @@ def test_only_the_revoked_one_of_many_leases_is_lost(machine, most_bytes):
         assert kv.ask({"op": "status"})["leases"] == 499
 
 
-def test_no_entry_renews_so_many_leases_that_it_counts_as_slow():
+def test_one_log_entry_renews_at_most_200_leases():
     with VirtualCluster(Machine) as cluster:
         leases = [KV(cluster.client).grant(TTL_S) for _ in range(500)]
         with patch.object(cluster.client, "propose_async", wraps=cluster.client.propose_async) as propose:
@@ -53,7 +53,7 @@ def test_no_entry_renews_so_many_leases_that_it_counts_as_slow():
         assert not any(lease.lost.done() for lease in leases)
 
 
-def test_the_renewals_of_etcd_clients_are_split_into_small_entries_that_are_in_flight_together():
+def test_etcd_lease_renewals_are_split_into_small_concurrent_entries():
     async def renew():
         proposed = []
 

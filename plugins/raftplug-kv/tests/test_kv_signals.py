@@ -1,4 +1,4 @@
-"""A signal's exception ends one call of the store, reaches its caller, and harms no later call."""
+"""Tests that a signal handler's exception ends one kv call, reaches its caller, and does not harm later calls."""
 
 from contextlib import suppress
 from types import SimpleNamespace
@@ -12,7 +12,7 @@ from raftplug.errors import InvalidArgument
 from raftplug.testing import VirtualCluster
 from support.interruptions import KINDS, Alarm, attempts, blocking_methods
 
-AT_ONCE_S = 0.005  # Of virtual time, in which only switches of threads take any.
+AT_ONCE_S = 0.005  # In virtual time, where only thread switches take any time.
 
 
 def compact(kv):
@@ -72,7 +72,7 @@ def it():
         yield SimpleNamespace(cluster=cluster, kv=kv, dict=mapping, lease=kv.grant(100))
 
 
-def test_the_tables_have_every_blocking_method():
+def test_interruption_tests_cover_every_blocking_kv_and_dict_method():
     assert blocking_methods(KV) - blocking_methods(FormerMachine) == {*OF_KV, "grant"}
     assert blocking_methods(DistributedDict) == OF_DICT.keys()
 
@@ -83,7 +83,7 @@ def test_the_tables_have_every_blocking_method():
     [*OF_KV.values(), *OF_DICT.values()],
     ids=[*OF_KV, *(f"dict {name}" for name in OF_DICT)],
 )
-def test_an_interrupted_call_delays_no_later_one(it, call, kinds):
+def test_interrupted_kv_call_does_not_delay_the_next_call(it, call, kinds):
     call(it)
     for attempt in attempts(kinds):
         with attempt:
@@ -95,7 +95,7 @@ def test_an_interrupted_call_delays_no_later_one(it, call, kinds):
 
 
 @pytest.mark.slow
-def test_a_write_is_not_overtaken_by_an_interrupted_one_that_waited_for_a_batch(it, kinds):
+def test_interrupted_put_waiting_for_a_batch_does_not_overwrite_a_later_put(it, kinds):
     for attempt in attempts(kinds):
         it.kv._changes(put(b"b", b"in flight"))
         with attempt:
@@ -106,7 +106,7 @@ def test_a_write_is_not_overtaken_by_an_interrupted_one_that_waited_for_a_batch(
 
 
 @pytest.mark.slow
-def test_a_lease_that_its_caller_never_got_expires(it, kinds):
+def test_lease_from_an_interrupted_grant_expires(it, kinds):
     kept = [it.lease]
     for attempt in attempts(kinds):
         with attempt:
@@ -125,7 +125,7 @@ def test_a_lease_that_its_caller_never_got_expires(it, kinds):
     ],
     ids=["events", "revisions", "dict"],
 )
-def test_an_interrupted_watch_goes_on_without_a_gap(it, watch, values, kinds):
+def test_interrupted_watch_continues_without_a_gap(it, watch, values, kinds):
     for attempt in attempts(kinds):
         changes, seen = watch(it), []
         it.dict.update(a=1, b=2)

@@ -1,4 +1,4 @@
-"""History, state and answers are bounded in bytes, and what is large is read in parts."""
+"""Tests that the kv machine's history, state and responses are bounded in bytes, and large work is done in steps."""
 
 import gc
 import tracemalloc
@@ -35,7 +35,7 @@ class Group:
         return b"".join(self.machine.stream_snapshot(1, 1)), self.machine.digest(), self.machine.state_sizes()
 
 
-def test_history_keeps_its_bytes_and_little_more():
+def test_history_size_stays_at_or_slightly_above_history_bytes():
     group = Group()
     group.at.history_bytes = 1_000_000
     for number in range(400):
@@ -46,7 +46,7 @@ def test_history_keeps_its_bytes_and_little_more():
         group.ask("range", key=b"a", revision=now - 120)
 
 
-def test_a_long_history_of_one_key_is_not_held_twice_by_a_snapshot_or_a_load():
+def test_snapshot_and_load_do_not_hold_a_keys_long_history_twice_in_memory():
     group, other = Group(), Group()
     for _ in range(100):
         group.do("put", key=b"a", value=bytes(100_000))
@@ -59,7 +59,7 @@ def test_a_long_history_of_one_key_is_not_held_twice_by_a_snapshot_or_a_load():
     assert other.state() == group.state()
 
 
-def test_limits_change_nothing_while_a_member_may_run_the_earlier_version():
+def test_history_and_state_limits_are_not_enforced_at_machine_version_1():
     group = Group(1)
     group.at.history_bytes = group.at.max_state_bytes = 1
     for key in (b"a", b"a", b"a", "text"):
@@ -98,7 +98,7 @@ def test_a_store_above_its_quota_refuses_growth_and_nothing_else():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
-def test_blocks_and_deferred_work_show_in_no_answer_and_no_snapshot(seed, monkeypatch):
+def test_key_blocks_and_deferred_cleanup_do_not_affect_responses_or_snapshots(seed, monkeypatch):
     for name in ("blocks._MAX_KEYS", "blocks._SHORT", "machine._SWEEP_KEYS", "store._MANY", "store._FEW"):
         monkeypatch.setattr(f"raftplug_kv.{name}", 8 if "MOST" in name else 3)
     random, group, restarted = Random(seed), Group(), Group()
@@ -135,7 +135,7 @@ def test_blocks_and_deferred_work_show_in_no_answer_and_no_snapshot(seed, monkey
 
 
 @pytest.mark.slow
-def test_a_large_delete_is_one_revision_that_is_freed_in_steps_and_tracks_no_objects():
+def test_large_delete_is_one_revision_freed_in_steps_and_keys_add_few_gc_objects():
     gc.collect()
     group, objects = Group(), len(gc.get_objects())
     group.fill(8_000, 10)
@@ -151,7 +151,7 @@ def test_a_large_delete_is_one_revision_that_is_freed_in_steps_and_tracks_no_obj
     assert steps > 4 and len(group.state()[0]) < 50_000
 
 
-def test_what_cannot_be_answered_is_refused_before_it_is_executed():
+def test_request_with_a_too_large_response_is_rejected_before_it_is_executed():
     group = Group()
     revision = group.fill(2_000, 5_000)
     for call, request in (
@@ -170,7 +170,7 @@ def test_what_cannot_be_answered_is_refused_before_it_is_executed():
     assert group.ask("status")["revision"] == revision
 
 
-def test_a_slow_range_shows_the_moment_of_its_query_while_writes_continue(monkeypatch):
+def test_slow_range_query_returns_the_state_at_its_start_while_writes_continue(monkeypatch):
     group, written = Group(), Event()
     old = group.fill(1_500, 1)
     group.fill(500, 2)

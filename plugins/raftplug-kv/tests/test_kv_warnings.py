@@ -1,4 +1,4 @@
-"""What goes wrong without an error is logged, once."""
+"""Tests that problems which raise no error, such as a disconnected mirror or watch, are logged once."""
 
 import pytest
 from raftplug_kv import KV, DistributedDict, dictionary
@@ -25,7 +25,7 @@ def wait(cluster, seconds):
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("killed", [["n1", "n2"], ["n1", "n2", "n3"]])
 @pytest.mark.parametrize("reader", ["mirror", "watch", "watch that begins in the outage"])
-def test_a_reader_that_is_cut_off_warns_once_and_says_when_it_has_recovered(cluster, caplog, reader, killed):
+def test_mirror_or_watch_warns_once_in_an_outage_and_logs_its_recovery(cluster, caplog, reader, killed):
     def watch():
         return cluster.spawn(lambda: next(KV(cluster.client).watch(b"flags/a")))
 
@@ -62,7 +62,7 @@ def test_a_mirror_warns_only_once_wherever_in_its_poll_the_outage_begins(cluster
     assert warnings == ["the mirror of 'flags/' cannot be updated"]
 
 
-def test_a_prefix_without_a_separator_is_reported_once(cluster, caplog, monkeypatch):
+def test_dict_prefix_without_a_trailing_separator_is_warned_about_once(cluster, caplog, monkeypatch):
     monkeypatch.setattr(dictionary, "_has_warned_of_prefix", False)
     for prefix in ("", "flags/", "cart:", "cart:1", "cart:2"):
         DistributedDict(cluster.client, prefix)

@@ -1,8 +1,8 @@
-"""Whether a history of transactions and ranges over many keys is linearizable.
+"""Checks whether a history of transactions and ranges over many keys is linearizable.
 
-Each answer has the revision of the store.  So an operation that changed something has one place only, and one that
-changed nothing can take the first place where its answer is right.  What remains to be searched is which operations of
-unknown outcome made the revisions that no answer has.  A watcher has seen what these revisions changed, which must fit.
+Each response has the store's revision.  So a write has only one possible position, and an operation that changed
+nothing can take the first position where its response is correct.  The search only has to find which operations with an
+unknown outcome created the revisions that no response reports.  They must match the changes that a watcher saw.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ Items = dict[bytes, list[Any]]
 
 
 class Operation(NamedTuple):
-    """A request of a client, when it was called and returned, and the answer; None if the outcome is unknown."""
+    """A client's request, with its call and return times and its response, which is None if the outcome is unknown."""
 
     called: int
     returned: int
@@ -25,7 +25,7 @@ class Operation(NamedTuple):
 
 class _State(NamedTuple):
     done: int  # A bit for each operation.
-    first: int  # All before this one are done.
+    first: int  # All operations before this index are done.
     revision: int
     items: Items
 
@@ -48,7 +48,7 @@ def violation(history: Iterable[Operation], changes: dict[int, dict[bytes, bytes
             return None
         furthest = max(furthest, state, key=lambda each: each.done.bit_count())
         if state.revision + 1 in known:
-            continue  # An operation whose answer has that revision has no place here.
+            continue  # The operation that reported that revision does not fit here.
         for at in _pending(operations, state):
             revision, items, _ = execute(state.revision, state.items, operations[at].request)
             if operations[at].answer is not None or revision == state.revision:
@@ -67,7 +67,7 @@ def violation(history: Iterable[Operation], changes: dict[int, dict[bytes, bytes
 
 
 def _changes(operation: Operation) -> bool:
-    """Whether the answer is that of a change."""
+    """Whether the response shows that the operation changed the store."""
     answer = operation.answer
     assert answer is not None
     ops = [answer, *answer.get("responses", ())]
@@ -75,7 +75,7 @@ def _changes(operation: Operation) -> bool:
 
 
 def _pending(operations: list[Operation], state: _State) -> list[int]:
-    """The operations that can be next: none that is left returned before they were called."""
+    """Return the operations that can come next: no remaining operation returned before they were called."""
     found: list[int] = []
     end = float("inf")
     for at in range(state.first, len(operations)):
@@ -89,7 +89,7 @@ def _pending(operations: list[Operation], state: _State) -> list[int]:
 
 
 def _place_all(operations: list[Operation], state: _State) -> _State:
-    """Place operations whose answers are right, one after another: first those that change nothing."""
+    """Linearize operations for as long as a response is correct, preferring those that change nothing."""
     done, first, revision, items = state
     while True:
         right = []
@@ -108,9 +108,9 @@ def _place_all(operations: list[Operation], state: _State) -> _State:
 
 
 def execute(revision: int, items: Items, request: dict[str, Any]) -> tuple[int, Items, dict[str, Any]]:
-    """What a store has, and answers, after a request: put, delete_range, range, or a txn of these.
+    """Return a model store's revision, items and response after a put, delete_range, range, or a txn of these.
 
-    All ranges are those of one key, or of all keys.
+    Every range covers either one key or all keys.
     """
     now, items = revision, dict(items)
 
@@ -138,7 +138,7 @@ def execute(revision: int, items: Items, request: dict[str, Any]) -> tuple[int, 
     if request["op"] != "txn":
         answer = run(request)
         return now, items, answer
-    (compare,) = request["compare"]  # That the key has this value.
+    (compare,) = request["compare"]  # Always a comparison of the key's value for equality.
     succeeded = items.get(compare["key"], [None])[0] == compare["value"]
     responses = [{"op": each["op"], **run(each)} for each in request["success" if succeeded else "failure"]]
     return now, items, {"revision": now, "succeeded": succeeded, "responses": responses}
