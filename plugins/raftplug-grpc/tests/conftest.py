@@ -1,4 +1,7 @@
-"""The fixtures import late: this directory is not yet on the path when pytest loads the file."""
+"""Shared fixtures: a one-node `cluster` per module that serves etcd's gRPC API, and `etcd`, a client for it.
+
+The fixtures import late: this directory is not yet on the path when pytest loads the file.
+"""
 
 import pytest
 

@@ -18,7 +18,7 @@ TOKEN = "t" * 16
 
 
 class Stubs(rpc.KVStub, rpc.WatchStub, rpc.LeaseStub, rpc.ClusterStub, rpc.MaintenanceStub, rpc.AuthStub):
-    """All of etcd's methods, on a connection of their own."""
+    """Stubs for all of etcd's methods, on a dedicated connection."""
 
     def __init__(self, address, pem=None, token=None):
         options = {"max_receive_message_length": -1, "use_local_subchannel_pool": 1, "enable_http_proxy": 0}
@@ -59,7 +59,7 @@ def nodes(count=1, options="", settings=""):
 
 @contextmanager
 def credentials():
-    """A file with a certificate for 127.0.0.1 and its key, and one with TOKEN.  "ca" beside them lacks the key."""
+    """Yield a file with a certificate for 127.0.0.1 and its key, and one with TOKEN.  A sibling "ca" lacks the key."""
     with tempfile.TemporaryDirectory() as directory:
         words = "openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=test -addext subjectAltName=IP:127.0.0.1"
         pem, tokens = Path(directory, "pem"), Path(directory, "tokens")

@@ -1,4 +1,4 @@
-"""The etcd oracle with a node's gRPC service as the subject: `python grpc_oracle.py [SEEDS]`, 5,000 requests each."""
+"""Compares a node's gRPC service with real etcd: `python grpc_oracle.py [SEEDS]`, with 5,000 requests per seed."""
 
 import sys
 

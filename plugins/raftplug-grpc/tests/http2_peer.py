@@ -1,4 +1,4 @@
-"""A service that echoes, on a transport in memory."""
+"""A gRPC echo service and a raw HTTP/2 client, connected by an in-memory transport."""
 
 import asyncio
 
@@ -100,7 +100,7 @@ class Peer:
             )
 
     def upload(self, id, data, size=f.FRAME_BYTES, padding=0, cut=1 << 30):
-        """Send what the windows allow, and return the rest."""
+        """Send as much data as the flow control windows allow, and return the rest."""
         while (
             data and (room := min(self.credit[0], self.credit[id], size + bool(padding) + padding, f.FRAME_BYTES)) > 0
         ):

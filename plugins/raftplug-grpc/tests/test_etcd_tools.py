@@ -1,4 +1,4 @@
-"""What etcd's tools rely on beside keys: ids, members, probes, locks, backups, and limits that can be raised."""
+"""Tests for what etcd's tools need besides keys: ids, members, probes, locks, backups, and configurable limits."""
 
 import json
 import queue
@@ -33,7 +33,7 @@ def call(etcd, path, request, response, streams=False, **fields):
     return method(TYPES[f"{request}Request"](**fields), timeout=60)
 
 
-def test_probes_answer_on_the_same_port(cluster, etcd):
+def test_http_and_grpc_health_probes_are_served_on_the_etcd_port(cluster, etcd):
     def get(path):
         with urllib.request.urlopen(f"http://{cluster.address}{path}", timeout=60) as response:
             return response.read()
@@ -45,7 +45,7 @@ def test_probes_answer_on_the_same_port(cluster, etcd):
 
 
 @pytest.mark.skipif(not shutil.which("nghttp"), reason="nghttp is not installed")
-def test_nghttp2_takes_padding_continuation_and_tiny_windows(cluster, etcd, tmp_path):
+def test_nghttp_client_works_with_padding_continuation_and_tiny_windows(cluster, etcd, tmp_path):
     put(etcd, b"nghttp", bytes(100_000))
     request = rpc.RangeRequest(key=b"nghttp").SerializeToString()
     (tmp_path / "body").write_bytes(b"\0" + len(request).to_bytes(4) + request)
@@ -59,7 +59,7 @@ def test_nghttp2_takes_padding_continuation_and_tiny_windows(cluster, etcd, tmp_
     assert run("/livez", "-m3") == b"ok\n" * 3
 
 
-def test_locks_and_elections_are_services(etcd):
+def test_etcd_lock_and_election_services_work_over_grpc(etcd):
     one, two = (etcd.LeaseGrant(rpc.LeaseGrantRequest(TTL=600)).ID for _ in range(2))
     held = call(etcd, "/v3lockpb.Lock/Lock", "Lock", "Lock", name=b"l", lease=one)
     with ThreadPoolExecutor() as pool:
@@ -79,7 +79,7 @@ def test_locks_and_elections_are_services(etcd):
     seen.cancel()
 
 
-def test_the_extreme_values_of_etcd_are_accepted(etcd):
+def test_extreme_int64_lease_ids_watch_ids_limits_and_revisions_are_accepted(etcd):
     ids = [etcd.LeaseGrant(rpc.LeaseGrantRequest(ID=id, TTL=9_000_000_000)).ID for id in (MOST, LEAST, -1)]
     assert [each.TTL for each in etcd.LeaseKeepAlive(rpc.LeaseKeepAliveRequest(ID=id) for id in ids)] == [9 * 10**9] * 3
     assert etcd.LeaseTimeToLive(rpc.LeaseTimeToLiveRequest(ID=LEAST)).TTL > 8 * 10**9
@@ -130,7 +130,7 @@ def test_each_watcher_gets_its_events_once_and_in_order_whether_it_keeps_up_or_n
         assert seen[id] == [event for event in wanted if event[2] or not each["filters"]], each
 
 
-def test_the_member_list_leads_to_the_same_service_of_each_member():
+def test_client_urls_picks_each_members_address_for_the_same_service():
     addresses = {
         "n1": ["http://a:1", "etcd://a:2379", "etcd://0.0.0.0:2380"],
         "n2": ["etcd://b:2380", "etcd://b:2379"],
@@ -143,7 +143,7 @@ def test_the_member_list_leads_to_the_same_service_of_each_member():
 
 
 @pytest.mark.slow
-def test_a_new_cluster_has_its_own_ids_and_keeps_them_and_its_absent_members(etcd):
+def test_cluster_and_member_ids_are_unique_and_member_list_survives_a_restart(etcd):
     def members(stubs):
         answer = stubs.MemberList(rpc.MemberListRequest(), wait_for_ready=True, timeout=60)
         return answer.header.cluster_id, [(each.ID, *each.clientURLs) for each in answer.members]
@@ -164,7 +164,7 @@ def test_a_new_cluster_has_its_own_ids_and_keeps_them_and_its_absent_members(etc
 @pytest.mark.slow
 @pytest.mark.skipif(not shutil.which("etcdctl"), reason="etcd is not installed")
 @pytest.mark.every_commit
-def test_etcdctl_saves_a_backup_that_restores_and_defragments(cluster, etcd, tmp_path):
+def test_etcdctl_snapshot_save_writes_a_restorable_backup_and_defrag_succeeds(cluster, etcd, tmp_path):
     put(etcd, b"saved", bytes(700_000))
     assert "Snapshot saved" in etcdctl(cluster.address, f"snapshot save {tmp_path}/file")
     assert (tmp_path / "file").stat().st_size % 512 == 32
@@ -182,7 +182,7 @@ def test_a_saved_snapshot_counts_as_a_backup():
 
 
 @pytest.mark.slow
-def test_options_and_settings_raise_the_limits_and_a_refusal_is_told():
+def test_configured_txn_size_and_watch_limits_apply_and_a_rejection_is_logged():
     options, settings = "?txn_ops=1000&watches=1&progress_interval=100ms", "max_transition_bytes = 8000000"
     with nodes(options=options, settings=settings) as cluster:
         etcd, value = Stubs(cluster.address), bytes(7 << 20)
@@ -202,7 +202,7 @@ def test_options_and_settings_raise_the_limits_and_a_refusal_is_told():
 
 
 @pytest.mark.slow
-def test_a_revoked_token_loses_its_streams_and_mistakes_are_logged():
+def test_revoked_token_loses_its_streams_and_token_and_tls_errors_are_logged():
     with credentials() as (pem, tokens):
         tokens.write_text(f"{TOKEN}\n{'k' * 16}")
         with nodes(options=f"?certificate={pem}&tokens={tokens}") as cluster:
@@ -231,7 +231,7 @@ def test_tls_on_a_plain_port_is_logged(cluster):
 
 
 @pytest.mark.slow
-def test_a_node_that_stops_answers_every_put_that_it_applies():
+def test_node_shutting_down_answers_every_put_that_it_applies():
     with nodes(3) as cluster, ThreadPoolExecutor(16) as pool:
         etcd, answered = Stubs(cluster.address), []
 
@@ -249,6 +249,6 @@ def test_a_node_that_stops_answers_every_put_that_it_applies():
 
 
 @pytest.mark.slow
-def test_a_password_is_refused_as_by_etcd_while_there_are_no_tokens(etcd):
+def test_authenticate_fails_as_in_etcd_if_no_tokens_are_configured(etcd):
     refused = refusal(etcd.Authenticate, rpc.AuthenticateRequest(name="a", password="b"))
     assert refused == (9, "etcdserver: authentication is not enabled")

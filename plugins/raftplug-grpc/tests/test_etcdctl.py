@@ -1,4 +1,4 @@
-"""etcd's own programs as clients and as the oracle."""
+"""Tests that use etcd's own programs: `etcdctl` as a client, and `etcd` as the reference for responses."""
 
 import re
 import shutil
@@ -26,7 +26,7 @@ def address():
         yield cluster.address
 
 
-def test_the_everyday_commands_work(address):
+def test_common_etcdctl_commands_work(address):
     run = partial(etcdctl, address)
     lease = run("lease grant 500").split()[1]
     assert run(f"put a 1 --lease {lease}") == "OK\n"
@@ -62,7 +62,7 @@ def test_the_next_candidate_leads_when_the_first_resigns(address):
 
 
 @pytest.mark.slow
-def test_make_mirror_moves_keys_in_from_etcd(address):
+def test_make_mirror_copies_keys_and_later_changes_from_real_etcd(address):
     with etcd() as source:
         etcdctl(source, "put m/old 1")
         with running(etcdctl_command(source, f"make-mirror {address}")):
@@ -97,7 +97,7 @@ def test_certificates_and_tokens_are_required(tmp_path):
 
 
 @pytest.mark.slow
-def test_the_answers_are_etcds():
+def test_responses_to_random_requests_match_those_of_real_etcd():
     assert compare_seed(99, 1_000)["events"] > 100
 
 

@@ -1,4 +1,4 @@
-"""etcd's methods, through grpcio's client."""
+"""Tests for etcd's gRPC methods, called through grpcio's client."""
 
 import queue
 import random
@@ -53,7 +53,7 @@ def test_a_watch_with_a_flood_of_filters_is_refused(etcd):
         next(etcd.Watch(iter([request]), timeout=60))
 
 
-def test_watches_of_one_stream_have_their_own_ids_filters_and_ends(etcd):
+def test_watches_on_one_stream_have_separate_ids_filters_and_cancellation(etcd):
     with watching(etcd, key=b"w", filters=["NOPUT"], prev_kv=True) as stream:
         for more in ({"watch_id": 1}, {}, {"watch_id": 1}, {"range_end": b"a"}):
             stream.send(create_request={"key": b"w", "filters": ["NODELETE"], **more})
@@ -70,7 +70,7 @@ def test_watches_of_one_stream_have_their_own_ids_filters_and_ends(etcd):
 
 
 @pytest.mark.slow
-def test_progress_follows_all_events_up_to_its_revision_and_no_later_one(etcd):
+def test_watch_progress_response_follows_exactly_the_events_up_to_its_revision(etcd):
     first = put(etcd, b"other")
     with watching(etcd, key=b"p") as stream:
         stream.send(create_request={"key": b"p"})
@@ -90,7 +90,7 @@ def test_progress_follows_all_events_up_to_its_revision_and_no_later_one(etcd):
 
 
 @pytest.mark.slow
-def test_large_requests_ranges_and_revisions_arrive_whole_beside_a_stalled_watcher(cluster, etcd):
+def test_large_puts_ranges_and_watch_events_arrive_whole_despite_a_stalled_watcher(cluster, etcd):
     keys, value = {"key": b"big/", "range_end": b"big0"}, bytes(1536 << 10)
     with watching(Stubs(cluster.address), **keys) as stalled:
         revisions = [put(etcd, b"big/%d" % number, value) for number in range(7)]
@@ -105,7 +105,7 @@ def test_large_requests_ranges_and_revisions_arrive_whole_beside_a_stalled_watch
 
 
 @pytest.mark.slow
-def test_a_backlog_arrives_in_small_responses_of_whole_revisions(etcd):
+def test_watch_backlog_arrives_in_small_responses_of_whole_revisions(etcd):
     txn = rpc.TxnRequest(success=[{"request_put": {"key": b"t%d" % n, "value": bytes(9_000)}} for n in range(101)])
     revisions = [etcd.Txn(txn).header.revision for _ in range(6)]
     with watching(etcd, key=b"t", range_end=b"u", start_revision=revisions[0]) as stream:
@@ -117,18 +117,18 @@ def test_a_backlog_arrives_in_small_responses_of_whole_revisions(etcd):
     assert seen == sorted(revisions * 101)
 
 
-def test_renewals_are_answered_in_their_order(etcd):
+def test_lease_keep_alive_responses_are_in_request_order(etcd):
     id = etcd.LeaseGrant(rpc.LeaseGrantRequest(TTL=500)).ID
     answers = etcd.LeaseKeepAlive(rpc.LeaseKeepAliveRequest(ID=each) for each in [id, 7] * 150)
     assert [(each.ID, each.TTL) for each in answers] == [(id, 500), (7, 0)] * 150
 
 
-def test_a_lease_counts_down_in_an_idle_store(etcd):
+def test_lease_time_to_live_counts_down_in_an_idle_store(etcd):
     request = rpc.LeaseTimeToLiveRequest(ID=etcd.LeaseGrant(rpc.LeaseGrantRequest(TTL=500)).ID)
     wait_until(lambda: 0 < etcd.LeaseTimeToLive(request).TTL < 500, "a lower TTL")
 
 
-def test_each_method_that_is_left_out_names_a_command(etcd):
+def test_each_unimplemented_etcd_method_suggests_a_raftplug_command(etcd):
     for service in rpc.rpc_pb2.DESCRIPTOR.services_by_name.values():
         for method in service.methods:
             code, text = refusal(etcd.channel.unary_unary(f"/{service.full_name}/{method.name}"), b"\xff")
@@ -136,7 +136,7 @@ def test_each_method_that_is_left_out_names_a_command(etcd):
 
 
 @pytest.mark.slow
-def test_a_damaged_message_gets_an_answer_or_one_of_etcds_errors(etcd):
+def test_corrupted_txn_request_gets_a_response_or_an_etcd_error_code(etcd):
     draw, inner = random.Random(1), [{"request_range": {"key": b"f", "sort_order": 1}}, {"request_put": {"key": b"f"}}]
     valid = rpc.TxnRequest(compare=[{"key": b"f", "target": 3, "value": b"x"}], failure=inner).SerializeToString()
     for _ in range(200):
@@ -193,7 +193,7 @@ def test_without_a_quorum_only_watches_that_require_a_leader_end():
 
 
 @pytest.mark.slow
-def test_a_txn_beyond_the_limit_is_not_converted():
+def test_txn_over_the_operation_limit_is_rejected_before_reaching_the_backend():
     large = {"success": [{"request_put": {"key": b"k"}}] * 128}
     service = SimpleNamespace(_backend=SimpleNamespace(limits=Limits()), _ask=lambda *_: asked.append(1))
     asked = []

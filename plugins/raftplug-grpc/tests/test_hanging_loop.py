@@ -1,4 +1,4 @@
-"""Each health check of each front end fails while the node's loop hangs, and passes again afterwards."""
+"""Tests that the HTTP, etcd and rqlite health checks fail while the node's event loop hangs, and pass afterwards."""
 
 import threading
 import urllib.error

@@ -1,4 +1,4 @@
-"""HTTP/2 and gRPC's framing, on a transport in memory."""
+"""Tests for the HTTP/2 server and gRPC's message framing, on the in-memory transport of `http2_peer.py`."""
 
 import asyncio
 import gzip
@@ -66,7 +66,7 @@ FRAMES = st.builds(
 @pytest.mark.slow
 @settings(quick, max_examples=300)
 @given(st.lists(FRAMES, max_size=12), st.integers(1, 100))
-def test_any_frames_get_an_answer_or_an_error_and_leave_nothing_behind(some, cut):
+def test_random_frames_leave_the_connection_responsive_or_closed_and_leak_nothing(some, cut):
     async def run():
         peer = Peer()
         peer.begin(1, "/many")
@@ -101,7 +101,7 @@ def test_any_frames_get_an_answer_or_an_error_and_leave_nothing_behind(some, cut
     ],
     ids=lambda each: str(each if type(each) is int else len(each)),
 )
-def test_a_fault_ends_the_connection_with_its_code(data, code, monkeypatch):
+def test_protocol_violation_closes_the_connection_with_the_right_goaway_code(data, code, monkeypatch):
     async def run():
         peer = Peer()
         peer.send(data)
@@ -111,7 +111,7 @@ def test_a_fault_ends_the_connection_with_its_code(data, code, monkeypatch):
     asyncio.run(run())
 
 
-def test_streams_messages_and_deadlines_are_bounded():
+def test_stream_count_message_size_flow_control_and_deadlines_are_enforced():
     async def run():
         peer = Peer()
         for id in range(1, 103, 2):
@@ -128,7 +128,7 @@ def test_streams_messages_and_deadlines_are_bounded():
     asyncio.run(run())
 
 
-def test_a_block_that_is_repeated_means_what_the_table_holds_now():
+def test_repeated_hpack_block_is_decoded_with_the_current_dynamic_table():
     async def run():
         peer = Peer()
         for id, value in zip(range(1, 99, 2), "aaabbb", strict=False):
@@ -138,7 +138,7 @@ def test_a_block_that_is_repeated_means_what_the_table_holds_now():
     asyncio.run(run())
 
 
-def test_a_compressed_request_is_read_within_the_limit():
+def test_gzip_request_is_accepted_only_if_its_decompressed_size_is_within_the_limit():
     async def run():
         peer = Peer()
         for id, size in ((1, 10), (3, 2 << 20)):
@@ -157,7 +157,7 @@ def compressed(size, cut=None):
 
 
 @pytest.mark.parametrize("cut", [10, -8, -1])
-def test_a_compressed_request_that_ends_early_is_refused(cut):
+def test_truncated_gzip_request_is_rejected(cut):
     async def run():
         peer = Peer()
         peer.begin(1, grpc_encoding="gzip")
@@ -190,7 +190,7 @@ def test_budgets_count_the_bytes_after_decompression():
     asyncio.run(run())
 
 
-def test_a_stalled_upload_makes_room_for_one_that_waits():
+def test_stalled_upload_is_aborted_to_free_memory_for_a_waiting_upload():
     async def run():
         slow = Peer()
         slow.traffic.budget.most_bytes, other = 100_000, Peer(traffic=slow.traffic)
@@ -204,7 +204,7 @@ def test_a_stalled_upload_makes_room_for_one_that_waits():
     asyncio.run(run())
 
 
-def test_a_compressed_call_that_waits_keeps_only_its_size_of_the_budget():
+def test_pending_gzip_call_holds_only_its_decompressed_size_of_the_memory_budget():
     async def run():
         peer = Peer()
         peer.begin(1, "/never", grpc_encoding="gzip")

@@ -1,4 +1,4 @@
-"""Our HTTP/2 beside the library h2: as our client, and as a second server for the same frames."""
+"""Tests our HTTP/2 server against the h2 library, used as its client and as a reference server for the same frames."""
 
 import asyncio
 import random
@@ -93,7 +93,7 @@ KINDS = st.sampled_from(
 @given(
     KINDS, st.sampled_from([0, 1]), st.sampled_from([0, 1]), PAYLOADS | st.sampled_from([bytes(4), bytes(5), bytes(8)])
 )
-def test_a_control_frame_is_an_error_exactly_if_h2_says_so(kind, flags, id, payload):
+def test_control_frame_is_an_error_exactly_if_the_h2_library_rejects_it(kind, flags, id, payload):
     async def run():
         peer = Peer()
         peer.send(data)

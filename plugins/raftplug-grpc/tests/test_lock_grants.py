@@ -1,4 +1,4 @@
-"""A caller gives up between the grant of its lock and the response."""
+"""Tests for a Lock or Campaign call whose caller gives up between the grant and the response."""
 
 import asyncio
 
@@ -15,7 +15,7 @@ from raftplug.testing import VirtualCluster
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("path", ["/v3lockpb.Lock/Lock", "/v3electionpb.Election/Campaign"])
 @pytest.mark.parametrize("end", ["deadline", "cancel", "disconnect", "answer"])
-def test_a_grant_is_kept_only_if_its_response_was_sent(path, end, monkeypatch):
+def test_lock_or_campaign_grant_is_kept_only_if_its_response_was_sent(path, end, monkeypatch):
     async def run():
         peer = Peer(f.WINDOW if end == "deadline" else 0)
         calls = Calls(cluster.nodes["n1"], "default", _check("etcd://127.0.0.1:2379"), peer.traffic.budget)
