@@ -150,12 +150,8 @@ def test_async_map_set_value_barrier_and_lease_support_their_basic_calls(client:
         assert await map.copy() == {"a": 1} and await map.size() == 1
         assert await members.add("a") and await members.has("a")
         await value.set(2)
-        async for found in map.observe():
-            assert found == {"a": 1}
-            break
-        async for present in value.observe():
-            assert present == 2
-            break
+        assert await anext(map.observe()) == {"a": 1}
+        assert await anext(value.observe()) == 2
         barrier, lease = AsyncBarrier(client, "async"), AsyncLease(client, "async", holder="a")
         await barrier.create()
         assert await barrier.wait(0.01) is False
