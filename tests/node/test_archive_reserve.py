@@ -1,4 +1,4 @@
-"""An archive beside the data directory: the room that it leaves, and the owner of its files."""
+"""An archive on the data directory's disk: the space and inodes that it leaves free, and the owner of its files."""
 
 import errno
 import os
@@ -18,7 +18,7 @@ USER = 10001
 
 @pytest.fixture
 def disk(monkeypatch):
-    """Sets what is free on a disk of 1,000 MiB."""
+    """Return a function that sets the free space and inodes of a 1,000 MiB disk."""
 
     def leave(mib=1000, inodes=1000, of_inodes=1000):
         found = os.statvfs_result((MIB, MIB, 1000, mib, mib, of_inodes, inodes, inodes, 0, 255))
@@ -40,14 +40,14 @@ def test_the_reserve_grows_with_the_data_directory(tmp_path, disk, setting, marg
     resize(tmp_path / "archive" / ("0" * 32) / "file", 500)  # The archive's own files do not count.
     for data in (10, 200):
         resize(tmp_path / "machine" / "state", data)
-        disk(margin + data * 3 // 2 + 16 + 64 + 1)  # A snapshot and its log, the least log, the backlog, the file.
+        disk(margin + data * 3 // 2 + 16 + 64 + 1)  # A snapshot and its log, the minimum log, the backlog, the file.
         reserve.require_room(archive, MIB)
         with pytest.raises(DiskFull, match="left to the data directory"):
             reserve.require_room(archive, MIB + 1)
     Reserve(str(tmp_path), 0).require_room(archive, 999 * MIB)
 
 
-def test_the_archive_leaves_inodes_if_the_disk_counts_them(tmp_path, disk):
+def test_reserve_keeps_inodes_free_if_the_file_system_counts_them(tmp_path, disk):
     reserve = Reserve(str(tmp_path), 4 << 30)
     resize(tmp_path / "state", 1)
     for free, total in (100 + 2 + 32, 1000), (0, 0):  # A tenth, twice the directory's files, and those of the log.
@@ -59,7 +59,7 @@ def test_the_archive_leaves_inodes_if_the_disk_counts_them(tmp_path, disk):
 
 
 @pytest.mark.parametrize(("free", "total"), [(-1, 28_000), (2**64 - 1, 28_000), (-1, -1), (0, -1), (20, 10)])
-def test_counts_that_cannot_be_a_limit_of_inodes_stop_no_archive(tmp_path, disk, free, total):
+def test_implausible_inode_counts_do_not_stop_the_archive(tmp_path, disk, free, total):
     disk(inodes=free, of_inodes=total)
     Reserve(str(tmp_path), 4 << 30).require_room(str(tmp_path / "archive"), 1)
     assert not Inodes.of(str(tmp_path)).are_exhausted()
@@ -68,7 +68,7 @@ def test_counts_that_cannot_be_a_limit_of_inodes_stop_no_archive(tmp_path, disk,
 @pytest.mark.parametrize(
     ("free", "total", "is_blamed"), [(0, 1000, True), (1, 1000, True), (500, 1000, False), (0, 0, False)]
 )
-def test_the_error_of_a_full_disk_names_inodes_if_those_are_lacking(tmp_path, disk, free, total, is_blamed):
+def test_disk_full_error_mentions_inodes_only_if_they_are_exhausted(tmp_path, disk, free, total, is_blamed):
     disk(inodes=free, of_inodes=total)
     for writing in filesystem.os_errors(str(tmp_path), "written"), filesystem.room(str(tmp_path), 1, "a test"):
         with pytest.raises(DiskFull) as raised, writing:
@@ -78,7 +78,7 @@ def test_the_error_of_a_full_disk_names_inodes_if_those_are_lacking(tmp_path, di
 
 @pytest.mark.root
 @pytest.mark.parametrize("owned", ["n1", "volume"])
-def test_what_root_archives_belongs_to_the_owner_of_the_data_or_else_of_the_volume(tmp_path, owned):
+def test_files_archived_by_root_belong_to_the_owner_of_the_data_directory_or_volume(tmp_path, owned):
     (tmp_path / owned).mkdir()
     os.chown(tmp_path / owned, USER, USER)
     with Deployment(tmp_path, peers=["n1"], settings=Settings(archive_dir=tmp_path / "volume" / "archive")) as site:
@@ -90,7 +90,7 @@ def test_what_root_archives_belongs_to_the_owner_of_the_data_or_else_of_the_volu
 
 @pytest.fixture
 def own_disk(tmp_path, monkeypatch):
-    """Moves the archive to another device, which has what `disk` has set, and leaves the data a roomy one."""
+    """Return a function that moves the archive to a separate device, sized by `disk`.  The data's disk is empty."""
 
     def move():
         stat, small = os.stat, os.statvfs
@@ -108,7 +108,7 @@ def own_disk(tmp_path, monkeypatch):
     return move
 
 
-# The archive stops at about 185 MiB or 150 inodes beside the data, and at none on its own disk.
+# The archive stops at about 185 MiB or 150 free inodes on the data's disk, and only at zero on a separate disk.
 @pytest.mark.parametrize(
     ("is_own", "little", "enough"),
     [
@@ -118,7 +118,9 @@ def own_disk(tmp_path, monkeypatch):
         (True, {"inodes": 99}, {"inodes": 100}),
     ],
 )
-def test_an_archive_warns_while_it_still_works_and_also_while_idle(tmp_path, disk, own_disk, is_own, little, enough):
+def test_archive_reports_disk_nearly_full_before_it_stops_and_even_while_idle(
+    tmp_path, disk, own_disk, is_own, little, enough
+):
     def codes_with(free):
         disk(**free)
         if is_own:

@@ -1,4 +1,4 @@
-"""Nodes with `archive_retention_ms`."""
+"""Tests for `archive_retention_ms`: which archive files are deleted, and when.  `site` has one node and some files."""
 
 import errno
 import io
@@ -37,14 +37,14 @@ class Site(Deployment):
         self.clock.settle_us = 2_000_000
 
     def write(self, count):
-        """Add so many files to the archive."""
+        """Add `count` files to the archive."""
         for number in range(count):
             self.client().propose(number)
             self.sleep(11)
 
     def wait(self, seconds):
         self.sleep(seconds)
-        self.sleep(1)  # The clock has leapt, so only now do the nodes look.
+        self.sleep(1)  # The clock has jumped, so the nodes only check now.
 
     def record(self):
         return self.client().backup(io.BytesIO())["index"]
@@ -64,7 +64,7 @@ def site(tmp_path):
         yield site
 
 
-def test_a_file_goes_only_when_it_is_old_and_the_last_backup_does_not_need_it(site):
+def test_file_is_deleted_only_when_it_is_old_and_the_last_backup_does_not_need_it(site):
     index = site.record()
     site.write(2)
     files = site.files()
@@ -74,7 +74,7 @@ def test_a_file_goes_only_when_it_is_old_and_the_last_backup_does_not_need_it(si
     assert site.files() == [file for file in files if file.last >= index] != files
 
 
-def test_nothing_goes_before_a_backup_is_recorded_with_its_index(site):
+def test_nothing_is_deleted_until_a_backup_is_recorded_with_its_index(site):
     index = site.client().backup(io.BytesIO(), record=False)["index"]
     site.client().record_backup()  # As a client of 0.8.0 does.
     site.client().record_backup(index=10**9)
@@ -91,7 +91,7 @@ def test_nothing_goes_before_a_backup_is_recorded_with_its_index(site):
     assert not site.asks_for_backup()
 
 
-def test_a_file_without_a_cluster_id_releases_entries_only_if_it_matches_the_log(site):
+def test_backup_without_a_cluster_id_counts_only_if_its_checksum_matches_the_log(site):
     index = back_up(site, site.root / "own.backup")["a"]
     with Backup(site.root / "own.backup") as backup:
         checksum = backup.snapshot.checksum
@@ -101,7 +101,7 @@ def test_a_file_without_a_cluster_id_releases_entries_only_if_it_matches_the_log
     assert site.asks_for_backup()
 
 
-def test_a_file_that_a_wrong_clock_has_made_old_takes_no_younger_one_with_it(site):
+def test_file_backdated_by_a_wrong_clock_causes_no_deletion_of_recent_files(site):
     *_, last = site.files()
     stamps = [(last.first, 0, Source.LEADER)]
     write_file(site.archive, last.cluster, "a", "00", read_file(last)._replace(stamps=stamps))
@@ -111,7 +111,7 @@ def test_a_file_that_a_wrong_clock_has_made_old_takes_no_younger_one_with_it(sit
     assert site.files()[0].first == 1
 
 
-def test_a_stop_ends_the_thread_that_deletes(site):
+def test_node_stop_ends_the_retention_thread(site):
     site.stop()
     assert "raftplug-retention" not in [each.name for each in threading.enumerate() if each.is_alive()]
 
@@ -126,7 +126,7 @@ def test_by_default_nothing_is_deleted(site):
 
 
 @pytest.mark.parametrize("oddity", ["damaged", "future", "late"])
-def test_a_file_of_unknown_age_goes_with_the_next_one(site, oddity):
+def test_file_of_unknown_age_is_deleted_together_with_the_next_file(site, oddity):
     index = site.record()
     site.wait(DAY / 2)
     first = site.files()[0]
@@ -141,7 +141,7 @@ def test_a_file_of_unknown_age_goes_with_the_next_one(site, oddity):
     assert min(file.last for file in site.files()) >= index
 
 
-def test_files_that_cannot_be_deleted_are_reported_until_they_can(site, caplog):
+def test_failed_deletion_is_reported_as_archive_failed_until_it_succeeds(site, caplog):
     def refuse(path):
         raise OSError(errno.EACCES, "Permission denied")
 
@@ -157,7 +157,7 @@ def test_files_that_cannot_be_deleted_are_reported_until_they_can(site, caplog):
     assert site.codes("n1") == set()
 
 
-def test_a_shared_folder_loses_the_old_files_of_a_replaced_node_too(tmp_path):
+def test_shared_archive_also_deletes_the_old_files_of_a_replaced_node(tmp_path):
     with Site(tmp_path, peers=("n1", "n2", "n3")) as site:
         site.start().write(3)
         index = site.record()
@@ -171,7 +171,7 @@ def test_a_shared_folder_loses_the_old_files_of_a_replaced_node_too(tmp_path):
 
 
 @pytest.mark.parametrize("how", ["restore", "recover"])
-def test_a_new_cluster_asks_for_a_backup_of_its_own_and_keeps_the_old_folder(site, how):
+def test_restored_or_recovered_cluster_needs_a_new_backup_and_keeps_the_old_files(site, how):
     def record(file):
         words = ["backup", "-", "--record-only", "--redis", site.url]
         assert CliRunner().invoke(main, words, input=file.read_bytes()).exit_code == 0
@@ -200,7 +200,7 @@ def test_a_new_cluster_asks_for_a_backup_of_its_own_and_keeps_the_old_folder(sit
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-def test_the_settings_of_deploy_last_400_days(tmp_path):
+def test_deploy_settings_keep_the_archive_bounded_and_restorable_for_400_days(tmp_path):
     primitives = pytest.importorskip("raftplug_primitives")
     settings = Settings.load(Path(__file__).parents[2] / "deploy/raftplug.toml", {}, archive_dir=tmp_path / "archive")
     failing_days = range(200, 210)
@@ -230,7 +230,7 @@ def test_the_settings_of_deploy_last_400_days(tmp_path):
 
 
 @pytest.mark.parametrize(("has_archive", "more"), [(True, []), (False, []), (True, ["--stale"])])
-def test_record_only_says_for_each_group_whether_it_has_recorded(tmp_path, has_archive, more):
+def test_backup_record_only_reports_which_groups_recorded_the_backup(tmp_path, has_archive, more):
     is_recorded = has_archive and not more
     with Site(tmp_path, {"a": "kv", "b": "kv"}, settings=None if has_archive else Settings()) as site:
         site.start("n1").sleep(5)

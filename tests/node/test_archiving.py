@@ -1,4 +1,4 @@
-"""Nodes with `archive_dir`."""
+"""Tests for `archive_dir`: nodes copy committed entries to an archive.  `cluster` runs three nodes on virtual time."""
 
 import contextlib
 import errno
@@ -21,7 +21,7 @@ from raftplug.testing import VirtualCluster
 
 
 class Counter(StateMachine):
-    """It has no logged time."""
+    """A state machine without logged time."""
 
     count = 0
 
@@ -87,7 +87,7 @@ def problems(cluster):
     return {code for code in codes if code.startswith("archive")}
 
 
-def test_each_entry_is_archived_soon_with_a_time_between_its_call_and_its_answer(cluster, folder):
+def test_each_entry_is_archived_with_a_time_between_its_request_and_its_response(cluster, folder):
     times = [here.clock.wall_us()]
     for number in range(50):
         write(cluster, [number])
@@ -111,7 +111,7 @@ def test_an_idle_cluster_archives_without_waking_a_group_and_then_writes_nothing
     assert [driver.turns for driver in drivers] == turns
 
 
-def test_a_snapshot_does_not_hasten_the_archiving_of_later_entries(cluster, folder, monkeypatch):
+def test_snapshot_does_not_cause_early_archiving_of_later_entries(cluster, folder, monkeypatch):
     write_file = writer.write_file
 
     def write_slowly(*arguments):
@@ -128,7 +128,7 @@ def test_a_snapshot_does_not_hasten_the_archiving_of_later_entries(cluster, fold
     assert archived(folder) == list(range(25))
 
 
-def test_a_backup_and_a_stop_complete_the_archive(cluster, folder):
+def test_backup_and_node_stop_flush_the_archive(cluster, folder):
     write(cluster, [0])
     cluster.client.backup(io.BytesIO())
     assert archived(folder) == [0]
@@ -156,7 +156,7 @@ def test_an_entry_that_was_never_committed_is_not_archived(cluster, folder):
 
 
 @pytest.mark.slow
-def test_a_node_goes_on_archiving_after_it_has_installed_a_snapshot(cluster, folder):
+def test_node_continues_archiving_after_installing_a_snapshot(cluster, folder):
     write(cluster, [0])
     leader = cluster.leader()
     cluster.kill(leader)
@@ -192,7 +192,7 @@ def test_a_new_member_archives_unless_it_is_a_witness(cluster, tmp_path, action)
 
 @pytest.mark.slow
 @pytest.mark.parametrize("how", ["full", "hangs"])
-def test_a_broken_archive_stops_nothing_and_catches_up(cluster, folder, how):
+def test_archive_failure_blocks_no_write_and_the_archive_catches_up_afterwards(cluster, folder, how):
     with broken(how):
         write(cluster, range(50))
         cluster.client.backup(io.BytesIO())
@@ -207,7 +207,7 @@ def test_a_broken_archive_stops_nothing_and_catches_up(cluster, folder, how):
 @pytest.mark.slow
 @pytest.mark.parametrize("how", ["full", "hangs"])
 @pytest.mark.parametrize("before", [0, 30])
-def test_unarchived_entries_outlast_snapshots_and_restarts(cluster, folder, how, before):
+def test_unarchived_entries_survive_snapshots_and_restarts(cluster, folder, how, before):
     write(cluster, range(before))
     cluster.sleep(10)
     with broken(how):
@@ -225,7 +225,7 @@ def test_unarchived_entries_outlast_snapshots_and_restarts(cluster, folder, how,
 
 
 @pytest.mark.slow
-def test_a_full_backlog_bounds_memory_and_log_and_its_gap_is_reported_until_a_backup(cluster, folder, monkeypatch):
+def test_backlog_overflow_bounds_memory_and_log_and_reports_archive_gap_until_a_backup(cluster, folder, monkeypatch):
     monkeypatch.setattr(archiver, "BACKLOG_BYTES", 2_000)
     with broken("hangs"):
         write(cluster, range(150))
@@ -244,7 +244,7 @@ def test_a_full_backlog_bounds_memory_and_log_and_its_gap_is_reported_until_a_ba
 
 @pytest.mark.slow
 @pytest.mark.skipif(os.name != "posix", reason="the nodes have no data directory")
-def test_the_archive_leaves_the_end_of_a_shared_disk_to_the_log(cluster, folder, monkeypatch):
+def test_archive_does_not_write_to_a_nearly_full_disk_that_it_shares_with_the_log(cluster, folder, monkeypatch):
     usage = shutil.disk_usage(folder.parent)._replace(total=100 << 30, free=3 << 30)
     monkeypatch.setattr(shutil, "disk_usage", lambda path: usage)
     write(cluster, range(30))
@@ -253,7 +253,7 @@ def test_the_archive_leaves_the_end_of_a_shared_disk_to_the_log(cluster, folder,
     assert not folder.exists()
 
 
-def test_the_setting_is_read_like_other_paths(tmp_path):
+def test_archive_dir_is_resolved_and_validated_like_other_path_settings(tmp_path):
     file = tmp_path / "raftplug.toml"
     file.write_text('[raftplug]\narchive_dir = "old"')
     assert Settings.load(file, {"RAFTPLUG_ARCHIVE_DIR": ""}).archive_dir == str(tmp_path / "old")

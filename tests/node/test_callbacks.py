@@ -1,4 +1,7 @@
-"""Code of the program that raftplug calls may call raftplug: it is answered or refused at once, and delays nothing."""
+"""User code that raftplug calls (callbacks, observers, state machines) may call back into raftplug without deadlock.
+
+Each such call either completes or is refused immediately.  `story` runs a function in a subprocess, on a given core.
+"""
 
 from __future__ import annotations
 
@@ -29,12 +32,12 @@ from support.waiting import wait_until
 
 valkey_server = servers.valkey_server
 PATIENCE_S = 60.0
-AT_ONCE_S = 3.0  # On a machine that does other things, too; a wait that is not refused lasts longer.
+AT_ONCE_S = 3.0  # Generous, for a busy host; a wait that is not refused lasts longer.
 IDS = ("n1", "n2", "n3")
 
 
 class Calling(raftplug.StateMachine):
-    """Calls what it is told to, once in each of its methods, and remembers what that raised and how long it took."""
+    """Runs each of `calls` once in each of its methods, and records what the call raised and how long it took."""
 
     def __init__(self) -> None:
         self.value = 0
@@ -46,7 +49,7 @@ class Calling(raftplug.StateMachine):
         for name, call in list(self.calls.items()):
             if f"{where}: {name}" in self.called:
                 continue
-            self.called[f"{where}: {name}"] = "nothing"  # Before, since it may propose, and end here again.
+            self.called[f"{where}: {name}"] = "nothing"  # Set first: the call may propose and so re-enter this method.
             began = time.monotonic()
             try:
                 call()
@@ -90,7 +93,7 @@ def founded(url: str, data_dir: object, id: str = "n1", peers: Any = ("n1",), **
 
 
 def call_back(node: raftplug.Node, ask: Callable[[], Any], callback: Callable[[Any], object]) -> None:
-    """Add `callback` to the future of a proposal before it is done: after that, this thread would call it."""
+    """Add `callback` to a proposal's future while it is pending; a finished future would call it in this thread."""
     added, machine = threading.Event(), inside(node).machines["default"]
     machine.calls[f"hold {id(added)}"] = added.wait
     ask().add_done_callback(callback)
@@ -147,7 +150,7 @@ def wait_in_callbacks(url: str, data_dir: str) -> None:
 
 @other_core_is_slow
 @pytest.mark.slow
-def test_a_callback_and_an_observer_may_wait_for_anything(
+def test_future_and_event_callbacks_may_make_blocking_node_and_client_calls(
     core: SimpleNamespace, valkey_server: EmbeddedServer, tmp_path: Path
 ) -> None:
     story(core, wait_in_callbacks, valkey_server.url, tmp_path / "n1")
@@ -180,7 +183,7 @@ def wait_for_callbacks(url: str, data_dir: str) -> None:
             assert asyncio.run(wrapped(ask)) == 1, "an asyncio program waits for no callback"
             woken.set()
         inner, outer, begun = threading.Event(), threading.Event(), threading.Event()
-        call_back(node, ask, lambda _: (begun.set(), inner.wait(PATIENCE_S) and outer.set()))  # Of the client.
+        call_back(node, ask, lambda _: (begun.set(), inner.wait(PATIENCE_S) and outer.set()))  # The client's future.
         in_time(begun)
         client.propose_async(0).add_done_callback(lambda _: inner.set())
         client.close()
@@ -189,7 +192,7 @@ def wait_for_callbacks(url: str, data_dir: str) -> None:
 
 @other_core_is_slow
 @pytest.mark.slow
-def test_a_callback_may_wait_for_another_one(
+def test_done_callback_may_wait_for_another_done_callback(
     core: SimpleNamespace, valkey_server: EmbeddedServer, tmp_path: Path
 ) -> None:
     story(core, wait_for_callbacks, valkey_server.url, tmp_path / "n1")
@@ -212,7 +215,7 @@ def stop_in_callbacks(url: str, base: str) -> None:
 
     def apply_slowly(node: raftplug.Node, stop: Callable[[Any], None]) -> None:
         machine: Any = inside(node).machines["default"]
-        machine.calls["sleep"] = lambda: time.sleep(0.3)  # By now another thread has the loop.
+        machine.calls["sleep"] = lambda: time.sleep(0.3)  # By then another thread runs the loop.
         apply(node, stop)
 
     for number, arrange in enumerate((ask, observe, apply, apply_slowly)):
@@ -240,7 +243,7 @@ def stop_in_callbacks(url: str, base: str) -> None:
 
 @other_core_is_slow
 @pytest.mark.slow
-def test_a_node_is_stopped_at_once_by_a_callback_an_observer_and_its_state_machine(
+def test_node_stop_does_not_deadlock_in_a_callback_an_observer_or_the_state_machine(
     core: SimpleNamespace, valkey_server: EmbeddedServer, tmp_path: Path
 ) -> None:
     story(core, stop_in_callbacks, valkey_server.url, tmp_path)
@@ -248,7 +251,7 @@ def test_a_node_is_stopped_at_once_by_a_callback_an_observer_and_its_state_machi
 
 @pytest.mark.slow
 @pytest.mark.parametrize("where", ["callbacks", "machines"])
-def test_nodes_that_stop_each_other_both_stop_at_once(
+def test_nodes_that_stop_each_other_do_not_deadlock(
     valkey_server: EmbeddedServer, tmp_path: Path, where: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raftplug.node.node._FINISH_S", 3_600)  # Stops that wait for each other hang.
@@ -260,7 +263,7 @@ def test_nodes_that_stop_each_other_both_stop_at_once(
         machine: Any = inside(node).machines["default"]
 
         def stop(_: Any = None, other: raftplug.Node = other, machine: Any = machine) -> None:
-            machine.calls.clear()  # Once: in its next method it would wait for a machine that has stopped.
+            machine.calls.clear()  # Only once: its next method would wait for a stopped machine.
             both.wait(PATIENCE_S)
             other.stop()
 
@@ -273,7 +276,7 @@ def test_nodes_that_stop_each_other_both_stop_at_once(
     assert not any(node.failure for node in nodes)
 
 
-def test_what_is_pending_when_a_node_or_client_ends_is_called_back_before_that_returns(
+def test_pending_futures_run_their_callbacks_before_node_stop_or_client_close_returns(
     valkey_server: EmbeddedServer, tmp_path: Path
 ) -> None:
     seen: list[Any] = []
@@ -300,7 +303,7 @@ def three(cluster: VirtualCluster) -> list[raftplug.Node]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("raises", [False, True])
-def test_a_callback_that_sleeps_costs_no_leadership_and_holds_up_nothing_but_callbacks(
+def test_sleeping_callback_causes_no_election_and_blocks_neither_writes_nor_callbacks(
     cluster: VirtualCluster, three: list[raftplug.Node], raises: bool
 ) -> None:
     leader, order = three[0], []
@@ -311,7 +314,7 @@ def test_a_callback_that_sleeps_costs_no_leadership_and_holds_up_nothing_but_cal
         cluster.sleep(3)
         order.append("woken")
         if raises:
-            raise SystemExit(1)  # Also of such an error the others hear nothing.
+            raise SystemExit(1)  # This error must not affect the other callbacks either.
 
     leader.propose(1).add_done_callback(sleep)
     cluster.wait_until(lambda: order)
@@ -330,7 +333,7 @@ def test_a_callback_that_sleeps_costs_no_leadership_and_holds_up_nothing_but_cal
 
 
 def wait_in_machines(url: str, base: str) -> None:
-    """Each method of a machine, in the loop's thread and in one of its own, on the leader."""
+    """Make blocking calls from each method of the leader's machine, in the loop thread and in a dedicated one."""
     for slow in (False, True):
         wait_in_a_machine(url, base, slow)
 
@@ -385,7 +388,7 @@ def wait_in_a_machine(url: str, base: str, slow: bool) -> None:
 
 @other_core_is_slow
 @pytest.mark.slow
-def test_a_state_machine_that_waits_is_refused_at_once_and_its_node_goes_on(
+def test_blocking_call_from_a_state_machine_raises_invalid_argument_and_stops_no_node(
     core: SimpleNamespace, valkey_server: EmbeddedServer, tmp_path: Path
 ) -> None:
     story(core, wait_in_machines, valkey_server.url, tmp_path)
@@ -393,7 +396,7 @@ def test_a_state_machine_that_waits_is_refused_at_once_and_its_node_goes_on(
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("method", ["apply_transition", "register_transition_state", "query"])
-def test_a_state_machine_that_sleeps_costs_no_leadership(
+def test_sleeping_state_machine_causes_no_election(
     cluster: VirtualCluster, three: list[raftplug.Node], method: str
 ) -> None:
     leader = three[0]
@@ -441,14 +444,14 @@ def use_asyncio(url: str, data_dir: str) -> None:
 
 @other_core_is_slow
 @pytest.mark.slow
-def test_nodes_and_clients_are_opened_and_closed_by_async_with_and_futures_can_be_wrapped(
+def test_node_and_client_support_async_with_and_asyncio_wrap_future(
     core: SimpleNamespace, valkey_server: EmbeddedServer, tmp_path: Path
 ) -> None:
     story(core, use_asyncio, valkey_server.url, tmp_path / "n1")
 
 
 @pytest.mark.slow
-def test_a_start_that_is_cancelled_leaves_no_node_running(valkey_server: EmbeddedServer, tmp_path: Path) -> None:
+def test_cancelled_async_start_leaves_no_node_or_thread_running(valkey_server: EmbeddedServer, tmp_path: Path) -> None:
     before = set(threading.enumerate())
     for pause_s in (0.0, 0.001, 0.01, 0.05, 0.2, 1.0):
         node = founded(valkey_server.url, tmp_path / str(pause_s), prefix=f"p{pause_s}")
@@ -472,8 +475,8 @@ def test_a_start_that_is_cancelled_leaves_no_node_running(valkey_server: Embedde
 # -- signal handlers ---------------------------------------------------------------------------------------------------
 
 
-def test_a_signal_that_does_not_wake_the_main_thread_is_handled_while_that_waits(core: Any) -> None:
-    """Another thread receives it, as if it had come a moment before the main thread blocks."""
+def test_future_result_lets_a_signal_handler_run_if_another_thread_got_the_signal(core: Any) -> None:
+    """This simulates a signal that arrives just before the main thread blocks."""
     future, before = core.Future(), signal.signal(signal.SIGUSR1, lambda *_: future.set_result("handled"))
 
     def receive() -> None:
@@ -485,14 +488,14 @@ def test_a_signal_that_does_not_wake_the_main_thread_is_handled_while_that_waits
         thread.start()
         began = time.monotonic()
         assert future.result(30) == "handled"
-        assert time.monotonic() - began < 20  # At the end of the wait it would be, too.
+        assert time.monotonic() - began < 20  # At the timeout, the handler would run anyway.
     finally:
         thread.join()
         signal.signal(signal.SIGUSR1, before)
 
 
-def test_a_signal_handler_may_close_what_its_thread_iterates_over() -> None:
-    """The handler runs anywhere in the main thread, also where that holds a lock, or is about to block."""
+def test_signal_handler_may_close_a_subscription_that_its_thread_is_reading() -> None:
+    """The handler may run anywhere in the main thread, even while that thread holds a lock or is about to block."""
     current: list[Subscription] = []
     before = signal.signal(signal.SIGALRM, lambda *_: [each.close() for each in current])
     try:

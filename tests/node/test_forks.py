@@ -1,6 +1,6 @@
-"""A forked child is refused by what its parent started, except a client, and holds and removes nothing of it.
+"""After `os.fork`, the child cannot use the parent's objects, except clients, and holds or removes none of their files.
 
-Each story runs in a process of its own, on each core: its name is that of a function here, and what it asserts counts.
+`story` runs one of this module's functions in a subprocess, on a given core; the assertions are in that function.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ PATIENCE_S = 60.0
 
 
 class Sum(raftplug.StateMachine):
-    """Adds; a function among what it is given is a name of one below, which it calls."""
+    """Adds numbers.  A string transition runs the function of that name in `calls`, and adds 1."""
 
     def __init__(self) -> None:
         self.value = 0
@@ -140,21 +140,21 @@ def use_everything(url: str, data_dir: str) -> None:
         }.items():
             assert in_child(leave) == "", name
         assert in_child(lambda: [server.url, server.unix_url, server.pid]) == ""
-        # The parent's go on, all of them.
+        # All objects still work in the parent.
         assert server._ask_version() is not None
         assert node.propose(1, timeout=PATIENCE_S).result() == 4
         assert client.propose(1, PATIENCE_S) == 5
         assert subscription.get(PATIENCE_S) is not None
 
 
-def test_everything_that_a_parent_started_refuses_a_child_at_once_and_goes_on(
+def test_parents_objects_raise_in_a_forked_child_and_keep_working_in_the_parent(
     core: SimpleNamespace, valkey_server: EmbeddedServer, tmp_path: Path
 ) -> None:
     story(core, use_everything, valkey_server.url, tmp_path / "n1")
 
 
 def use_while_locks_are_held(url: str, data_dir: str) -> None:
-    """Whatever a thread that is not in the child had locked, the child may use what it makes by itself."""
+    """Locks held by the parent's other threads must not block the objects that the child creates."""
     import raftplug.plugins
     from raftplug.core import Future
 
@@ -195,7 +195,7 @@ def use_while_locks_are_held(url: str, data_dir: str) -> None:
                 os._exit(3)
             with raftplug.Client(url) as own:
                 assert own.propose(1, PATIENCE_S) == 2 == client.propose(0, PATIENCE_S)
-            sys.exit(7)  # By way of the interpreter's end, and of two `with` blocks.
+            sys.exit(7)  # Exit through both `with` blocks and interpreter shutdown.
         time.sleep(0.1)
         release.set()
         holder.join()
@@ -203,7 +203,7 @@ def use_while_locks_are_held(url: str, data_dir: str) -> None:
         assert client.propose(1, PATIENCE_S) == 3
 
 
-def test_a_child_that_was_forked_while_threads_held_locks_is_refused_uses_its_own_and_ends(
+def test_child_forked_while_locks_are_held_can_use_clients_and_exit_without_deadlock(
     core: SimpleNamespace, valkey_server: EmbeddedServer, tmp_path: Path
 ) -> None:
     story(core, use_while_locks_are_held, valkey_server.url, tmp_path / "n1")
@@ -231,14 +231,14 @@ def use_multiprocessing(url: str, data_dir: str) -> None:
         assert client.propose(1, PATIENCE_S) == 3
 
 
-def test_a_child_of_multiprocessing_is_refused_and_uses_a_client_of_its_own(
+def test_multiprocessing_child_can_use_clients_but_not_the_parents_node(
     core: SimpleNamespace, valkey_server: EmbeddedServer, tmp_path: Path
 ) -> None:
     story(core, use_multiprocessing, valkey_server.url, tmp_path / "n1")
 
 
 def start_in_child(url: str, data_dir: str) -> None:
-    """What was made before the fork, and not started, is nobody's yet."""
+    """An object that was created before the fork, but not started, belongs to no process yet."""
     node, server = founded(url, data_dir), EmbeddedServer()
 
     def start() -> None:
@@ -253,13 +253,13 @@ def start_in_child(url: str, data_dir: str) -> None:
         assert again.propose(1, timeout=PATIENCE_S).result() == 2
 
 
-def test_a_node_that_was_made_and_not_started_can_be_started_in_a_child(
+def test_node_created_before_a_fork_can_be_started_in_the_child(
     core: SimpleNamespace, valkey_server: EmbeddedServer, tmp_path: Path
 ) -> None:
     story(core, start_in_child, valkey_server.url, tmp_path / "n1")
 
 
-def test_what_belongs_to_a_process_is_not_pickled() -> None:
+def test_subscription_and_embedded_server_cannot_be_pickled() -> None:
     for thing in (Subscription("n1"), EmbeddedServer()):
         with pytest.raises(errors.InvalidArgument, match="pickled"):
             pickle.dumps(thing)
@@ -269,7 +269,7 @@ def test_what_belongs_to_a_process_is_not_pickled() -> None:
 
 
 def leave_in_every_way(url: str, data_dir: str) -> None:
-    """Children end by way of the interpreter's end, with all that they inherited; the parent's goes on."""
+    """Children exit through interpreter shutdown with everything they inherited; the parent's objects keep working."""
     with EmbeddedServer() as server, founded(url, data_dir) as node, raftplug.Client(url) as client:
         assert client.propose(1, PATIENCE_S) == 1
         directory = Path(server.unix_url.removeprefix("unix://")).parent
@@ -288,14 +288,14 @@ def leave_in_every_way(url: str, data_dir: str) -> None:
         assert node.failure is None
 
 
-def test_a_child_that_ends_removes_nothing_of_its_parents(
+def test_child_exit_leaves_the_parents_node_client_and_server_intact(
     core: SimpleNamespace, valkey_server: EmbeddedServer, tmp_path: Path
 ) -> None:
     story(core, leave_in_every_way, valkey_server.url, tmp_path / "n1")
 
 
 def outlive_the_parent(url: str, data_dir: str) -> None:
-    """The parent is killed while a child of it lives; a new node starts; then the child ends, in an orderly way."""
+    """The parent is killed while its child lives; a new node starts; then the child exits normally."""
     (told, tell), (told_to_end, end) = os.pipe(), os.pipe()
     parent = os.fork()
     if parent == 0:
@@ -326,16 +326,16 @@ def outlive_the_parent(url: str, data_dir: str) -> None:
         before = {name: os.stat(os.path.join(data_dir, name)).st_ino for name in os.listdir(data_dir)}
         os.close(end)  # The child ends now.
         os.close(told_to_end)
-        assert os.read(told, 1) == b""  # Has ended: it held the other end of this pipe.
+        assert os.read(told, 1) == b""  # The child has exited: it held the other end of this pipe.
         assert {name: os.stat(os.path.join(data_dir, name)).st_ino for name in os.listdir(data_dir)} == before
         assert node.propose(1, timeout=PATIENCE_S).result() == 101
-        time.sleep(1.0)  # By then a node has looked at its files.
+        time.sleep(1.0)  # By then the node has checked its files.
         assert node.propose(1, timeout=PATIENCE_S).result() == 102 and node.failure is None
     with node_at(url, data_dir) as node:
         assert node.propose(1, timeout=PATIENCE_S).result() == 103
 
 
-def test_a_child_that_outlives_its_parent_holds_nothing_and_spoils_nothing(
+def test_child_that_outlives_its_parent_neither_locks_nor_changes_the_data_directory(
     core: SimpleNamespace, valkey_server: EmbeddedServer, tmp_path: Path
 ) -> None:
     story(core, outlive_the_parent, valkey_server.url, tmp_path / "n1")
@@ -350,7 +350,7 @@ def inherit(url: str, data_dir: str) -> None:
             try:
                 found.append(os.readlink(f"/proc/self/fd/{number}"))
             except OSError:
-                pass  # That of the listing itself.
+                pass  # The descriptor of the listing itself.
         return found
 
     with EmbeddedServer(), founded(url, data_dir) as node, raftplug.Client(url) as client:
@@ -366,7 +366,7 @@ def inherit(url: str, data_dir: str) -> None:
 
 
 @pytest.mark.skipif(not os.path.isdir("/proc/self/fd"), reason="no /proc here")
-def test_a_child_keeps_neither_the_directory_nor_a_connection(
+def test_child_keeps_no_descriptor_of_the_data_directory_or_of_a_socket(
     core: SimpleNamespace, valkey_server: EmbeddedServer, tmp_path: Path
 ) -> None:
     story(core, inherit, valkey_server.url, tmp_path / "n1")
@@ -376,7 +376,7 @@ def test_a_child_keeps_neither_the_directory_nor_a_connection(
 
 
 def fork_in_its_threads(url: str, data_dir: str) -> None:
-    """Code of the program that a node's thread runs forks, and the child does not leave by itself."""
+    """User code forks in one of the node's threads, and the child returns into raftplug instead of exiting."""
     forked: list[int] = []
 
     def fork() -> None:
@@ -425,13 +425,13 @@ def fork_in_its_threads(url: str, data_dir: str) -> None:
         assert again.propose(1, timeout=PATIENCE_S).result() == 8
 
 
-def test_a_child_that_was_forked_in_a_nodes_own_thread_does_not_go_on_as_the_node(
+def test_child_forked_in_a_node_thread_does_not_keep_running_the_node(
     core: SimpleNamespace, valkey_server: EmbeddedServer, tmp_path: Path
 ) -> None:
     story(core, fork_in_its_threads, valkey_server.url, tmp_path / "n1")
 
 
-def test_each_fork_is_counted_in_the_child_alone() -> None:
+def test_fork_increments_the_generation_only_in_the_child() -> None:
     before = forks.generation
 
     def check() -> None:

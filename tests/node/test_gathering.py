@@ -1,4 +1,4 @@
-"""Requests that reach a leader during a round of replication."""
+"""A leader batches the requests that arrive during a replication round."""
 
 import pytest
 
@@ -6,7 +6,7 @@ from support.world import IDS, World
 
 
 class Crowd(World):
-    """Four clients with sessions.  A proposal of the first one is in a round, and the followers have had no turn."""
+    """Four clients with sessions.  The first one's proposal is being replicated, and no follower has had a turn."""
 
     def __init__(self, core):
         super().__init__(core)
@@ -25,7 +25,7 @@ class Crowd(World):
         return len(self.driver(self.id).proposals.pending) - before
 
 
-def test_requests_of_other_clients_share_the_next_round_in_their_order(core):
+def test_requests_that_arrive_during_a_round_are_batched_into_the_next_in_order(core):
     crowd = Crowd(core)
     assert [crowd.appended_for(number) for number in (1, 2, 3)] == [0, 0, 0]
     for id in 3 * [*(each for each in IDS if each != crowd.id)] + [crowd.id]:
@@ -34,7 +34,7 @@ def test_requests_of_other_clients_share_the_next_round_in_their_order(core):
     assert [crowd.result(each) for each in crowd.futures] == [1, 2, 3, 4]
 
 
-def test_requests_do_not_wait_long_for_a_round_that_never_ends(core):
+def test_request_waits_at_most_5_ms_for_a_stalled_replication_round(core):
     crowd = Crowd(core)
     assert crowd.appended_for(1) == 0 and crowd.nodes[crowd.id].due() <= crowd.now + 5_000
     crowd.now += 5_000
@@ -43,5 +43,5 @@ def test_requests_do_not_wait_long_for_a_round_that_never_ends(core):
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize(("count", "size"), [(32, 0), (1, 32 << 10)])
-def test_many_or_large_requests_do_not_wait(core, count, size):
+def test_many_or_large_requests_are_appended_without_waiting_for_the_round(core, count, size):
     assert Crowd(core).appended_for(1, count, padding=bytes(size)) == count

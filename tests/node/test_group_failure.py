@@ -49,7 +49,7 @@ def stale(node, group="a"):
     return node.read(None, group=group, consistency="stale")
 
 
-def test_a_failed_leader_hands_over_at_once_and_its_node_goes_on(d):
+def test_failed_leader_replica_transfers_leadership_quickly_and_other_groups_continue(d):
     id = leader_of(d)
     node, began = d.nodes[id], d.clock.monotonic()
     with node.subscribe("group_failed") as events:
@@ -86,7 +86,7 @@ def test_the_status_of_another_group_shows_the_failure(d):
 
 
 @pytest.mark.slow
-def test_a_failed_replica_saves_nothing_and_a_restart_mends_it(d):
+def test_failed_replica_stays_failed_until_a_restart_repairs_it(d):
     id = follower_of(d)
     fail(d, id)
     machine_of(d.nodes[id]).fault = None
@@ -120,7 +120,7 @@ def test_a_failed_leader_without_a_successor_resigns(d):
     assert all(node.status()["role"] == "follower" for node in d.nodes.values())
 
 
-def test_a_node_stops_with_its_last_working_group(d):
+def test_node_stops_when_its_last_working_group_fails(d):
     id = follower_of(d, "b")
     fail(d, id)
     machine_of(d.nodes[id], "b").fault = "broken"
@@ -139,7 +139,7 @@ def test_a_node_stops_when_it_is_removed_from_its_last_working_group(d):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("error", [StorageFailed("the journal"), InvariantViolated("a bug")], ids=type)
-def test_an_error_of_the_journal_or_a_broken_invariant_in_a_job_stops_the_node(d, error):
+def test_storage_failure_or_invariant_violation_in_a_job_stops_the_whole_node(d, error):
     node = d.nodes["n1"]
     driver = node._loop.drivers["a"]
 
@@ -151,7 +151,7 @@ def test_an_error_of_the_journal_or_a_broken_invariant_in_a_job_stops_the_node(d
 
 
 @pytest.mark.slow
-def test_a_poisoned_entry_of_one_group_is_noted_and_skipped(d, monkeypatch):
+def test_entry_that_fails_all_replicas_of_a_group_is_reported_and_can_be_skipped(d, monkeypatch):
     monkeypatch.setattr(Fragile, "poison", 13)
     assert d.nodes[leader_of(d)].propose(13).exception(20)
     d.until(lambda: all("group_failed" in d.codes(id) for id in IDS))
@@ -186,7 +186,7 @@ def test_a_changed_outcome_at_replay_stops_only_that_group(d):
 
 
 @pytest.mark.slow
-def test_a_stored_snapshot_that_does_not_load_refuses_the_start(d):
+def test_start_fails_if_a_stored_snapshot_cannot_be_loaded(d):
     def broken():
         machine = Fragile()
         machine.fault = "broken"
@@ -237,7 +237,7 @@ def test_a_snapshot_stream_that_runs_out_of_space_stops_no_replica(tmp_path):
         assert d.until(lambda: not d.codes("n1"), 5) and not machine.resets
 
 
-def test_a_sole_node_outlasts_a_full_disk_and_executes_each_transition_once(tmp_path):
+def test_sole_node_survives_a_full_disk_and_applies_each_transition_once(tmp_path):
     with Deployment(tmp_path, {"a": Fragile}, peers=["n1"]) as d:
         node = d.start("n1").nodes["n1"]
         d.client().propose(1, 20)
@@ -250,7 +250,7 @@ def test_a_sole_node_outlasts_a_full_disk_and_executes_each_transition_once(tmp_
 
 
 @pytest.mark.slow
-def test_a_restart_shows_no_older_state_than_a_job_that_ran_out_of_space_has_left(d):
+def test_stale_read_does_not_go_back_after_restarting_a_replica_that_ran_out_of_space(d):
     id = follower_of(d)
     machine, d.cut = machine_of(d.nodes[id]), {id}
     for number in (2, 3, 4):
@@ -284,7 +284,7 @@ def test_a_quiesced_group_replaces_a_leader_that_fails(d):
 
 
 @pytest.mark.slow
-def test_a_reset_that_raises_is_a_final_failure(d):
+def test_replica_fails_permanently_if_its_reset_raises(d):
     id = follower_of(d)
     machine = machine_of(d.nodes[id])
     machine._reset = lambda: machine._work("apply")

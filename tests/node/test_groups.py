@@ -1,4 +1,7 @@
-"""Many groups on one node: one loop, store and inbox for all; each with a log and a leader of its own."""
+"""Many groups on one node share its loop, storage and inbox, but have separate logs and leaders.
+
+The tests cover the loop, quiescence (idle groups stop their heartbeats), and `Node` and the CLI with several groups.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +39,7 @@ def done_at_once(job: Callable[[], None], done: Callable[[BaseException | None],
 
 
 class SlowWorld(World):
-    """As on a machine that is too small, or has other things to do: each turn of a driver takes time of its node."""
+    """Simulates an undersized or busy host: each turn of a group's driver takes some of its node's time."""
 
     VISIT_US = 2_500
 
@@ -64,7 +67,7 @@ def world(core: Any) -> World:
 # ------------------------------------------------------------------------------------------------------------ the loop
 
 
-def test_an_agenda_gives_each_group_once_at_its_time_and_not_before() -> None:
+def test_timer_queue_returns_each_group_once_and_not_before_its_deadline() -> None:
     timer_queue = TimerQueue()
     deadlines = {"a": 30, "b": 20, "c": NEVER}
     for group, at in deadlines.items():
@@ -78,7 +81,7 @@ def test_an_agenda_gives_each_group_once_at_its_time_and_not_before() -> None:
     assert timer_queue.due_at == NEVER
 
 
-def test_an_agenda_says_the_same_as_looking_at_every_group() -> None:
+def test_timer_queue_agrees_with_a_scan_of_all_deadlines() -> None:
     chance, timer_queue, deadlines = random.Random(3), TimerQueue(), {f"g{number}": NEVER for number in range(20)}
     for now in range(2_000):
         for group in chance.sample(sorted(deadlines), 3):
@@ -91,7 +94,7 @@ def test_an_agenda_says_the_same_as_looking_at_every_group() -> None:
 
 
 @pytest.mark.slow
-def test_a_turn_visits_only_the_groups_that_have_something_to_do(core: Any) -> None:
+def test_loop_visits_a_busy_group_far_more_often_than_idle_groups(core: Any) -> None:
     world = World(core, groups=20)
     world.elect()
     world.run(1_000)
@@ -103,7 +106,7 @@ def test_a_turn_visits_only_the_groups_that_have_something_to_do(core: Any) -> N
 
 
 @pytest.mark.slow_cases
-def test_groups_commit_apart_from_each_other(world: World) -> None:
+def test_groups_commit_independently(world: World) -> None:
     assert world.result(world.propose("n1", 5, group="g0")) == 5
     assert world.result(world.propose("n2", 7, group="g1")) == 7
     assert world.result(world.propose("n3", 1, group="g0")) == 6
@@ -111,13 +114,13 @@ def test_groups_commit_apart_from_each_other(world: World) -> None:
     assert all(world.driver(id, "g1").machine.value == 7 for id in PEERS)
 
 
-def test_what_waited_for_the_disk_is_written_when_the_write_before_it_is_done(world: World) -> None:
+def test_entry_proposed_during_a_disk_write_is_written_when_that_write_finishes(world: World) -> None:
     leader = world.leader("g0")
     assert leader is not None
     loop, jobs = world.nodes[leader], world.stuck.setdefault(leader, [])
     first, second = world.propose(leader, 1, group="g0"), world.propose(leader, 2, group="g0")
     world.run(1)
-    third = world.propose(leader, 3, group="g0")  # While the others' write is under way.
+    third = world.propose(leader, 3, group="g0")  # While the write of the first two is in progress.
     world.run(2)
     assert len(jobs) == 1
     last = world.driver(leader, "g0").raft.log.last_index
@@ -129,7 +132,7 @@ def test_what_waited_for_the_disk_is_written_when_the_write_before_it_is_done(wo
     world.until(lambda: first.done() and second.done() and third.done())
 
 
-def test_a_group_that_waited_for_another_ones_write_is_written_in_the_next_turn(world: World) -> None:
+def test_group_that_waited_for_another_groups_disk_write_is_written_in_the_next_turn(world: World) -> None:
     id, other = world.leader("g0"), world.leader("g1")
     assert id is not None and other is not None
     loop, jobs = world.nodes[id], world.stuck.setdefault(id, [])
@@ -143,7 +146,7 @@ def test_a_group_that_waited_for_another_ones_write_is_written_in_the_next_turn(
     assert "g1" in {write.group for write in loop.writing()}
 
 
-def test_who_is_removed_from_one_group_goes_on_with_the_others(core: Any) -> None:
+def test_node_removed_from_one_group_keeps_serving_the_others(core: Any) -> None:
     world = World(core)
     world.elect()
     leader = world.leader("g0")
@@ -164,7 +167,7 @@ def test_who_is_removed_from_one_group_goes_on_with_the_others(core: Any) -> Non
 
 
 def leader_and_led(world: World) -> tuple[str, list[str]]:
-    """Who leads the first group, and all groups that it leads."""
+    """Return the leader of the first group, and all groups that it leads."""
     leader = world.leader("g0")
     assert leader is not None
     return leader, [group for group in world.names if world.leader(group) == leader]
@@ -172,7 +175,7 @@ def leader_and_led(world: World) -> tuple[str, list[str]]:
 
 @pytest.fixture
 def quiet(core: Any) -> World:
-    """Five groups that have gone quiet."""
+    """Five quiesced groups."""
     world = World(core, groups=5)
     world.elect()
     world.until(lambda: all_quiet(world))
@@ -184,7 +187,7 @@ def all_quiet(world: World, *ids: str) -> bool:
 
 
 @pytest.mark.slow
-def test_idle_groups_cost_nothing_but_one_frame_from_node_to_node_a_heartbeat(quiet: World) -> None:
+def test_quiesced_groups_cost_only_one_frame_per_link_and_heartbeat(quiet: World) -> None:
     quiet.visits.clear()
     quiet.frames.clear()
     quiet.run(5_000)
@@ -204,12 +207,12 @@ def test_the_heartbeats_of_busy_groups_share_a_frame(core: Any) -> None:
     world.run(1_000)
     world.frames.clear()
     world.run(1_000)
-    # A frame with the heartbeats of all groups, and one with the answers to the other's.
+    # One frame with the heartbeats of all groups, and one with the responses to the peer's heartbeats.
     assert max(world.frames.values()) <= 2 * 1_000 // world.settings.heartbeat_ms + 2
 
 
 @pytest.mark.slow_cases
-def test_a_quiet_group_wakes_on_a_proposal_and_the_others_sleep_on(quiet: World) -> None:
+def test_proposal_wakes_only_its_own_quiesced_group(quiet: World) -> None:
     leader = quiet.leader("g3")
     follower = next(id for id in PEERS if id != leader)
     for id in (leader, follower):
@@ -223,7 +226,7 @@ def test_a_quiet_group_wakes_on_a_proposal_and_the_others_sleep_on(quiet: World)
 
 
 @pytest.mark.slow
-def test_a_read_at_a_quiet_leader_asks_a_quorum(quiet: World) -> None:
+def test_read_on_a_quiesced_leader_still_needs_a_quorum(quiet: World) -> None:
     leader = quiet.leader("g2")
     assert leader is not None
     loop, futures = quiet.nodes[leader], [Future(), Future()]
@@ -237,7 +240,7 @@ def test_a_read_at_a_quiet_leader_asks_a_quorum(quiet: World) -> None:
     assert futures[1].exception(0) is not None
 
 
-def test_a_group_with_leases_goes_quiet_too_and_holds_none_then(core: Any) -> None:
+def test_group_with_leases_quiesces_and_then_holds_no_lease(core: Any) -> None:
     world = World(core, settings=Settings(lease_ms=450))
     world.elect()
     world.until(lambda: all_quiet(world))
@@ -252,13 +255,13 @@ def test_a_group_with_leases_goes_quiet_too_and_holds_none_then(core: Any) -> No
 
 
 @pytest.mark.slow
-def test_a_quiet_group_whose_leaders_node_is_lost_elects_within_three_election_timeouts(quiet: World) -> None:
+def test_quiesced_group_replaces_a_lost_leader_within_three_election_timeouts(quiet: World) -> None:
     lost, led = leader_and_led(quiet)
     quiet.cut.add(lost)
     quiet.run(3 * quiet.settings.election_timeout_ms)
     assert all(quiet.leader(group) not in (None, lost) for group in led)
     assert quiet.result(quiet.propose(str(quiet.leader("g0")), 3, group="g0")) == 3
-    # Those left go quiet without it; when it is back it hears who leads, and what it missed.
+    # The remaining nodes quiesce.  When the lost node returns, it learns the new leaders and catches up.
     quiet.until(lambda: all_quiet(quiet, *(id for id in PEERS if id != lost)))
     quiet.cut.clear()
     quiet.until(lambda: quiet.driver(lost, "g0").machine.value == 3)
@@ -267,7 +270,7 @@ def test_a_quiet_group_whose_leaders_node_is_lost_elects_within_three_election_t
 
 
 @pytest.mark.slow
-def test_a_restart_of_the_leaders_node_wakes_what_it_led_at_once(quiet: World) -> None:
+def test_restart_of_a_node_immediately_wakes_the_quiesced_groups_that_it_led(quiet: World) -> None:
     restarted, led = leader_and_led(quiet)
     others = [id for id in PEERS if id != restarted]
     quiet.restart(restarted)
@@ -279,7 +282,7 @@ def test_a_restart_of_the_leaders_node_wakes_what_it_led_at_once(quiet: World) -
 
 
 @pytest.mark.slow
-def test_a_follower_that_lags_keeps_its_group_awake_and_one_whose_node_is_lost_does_not(quiet: World) -> None:
+def test_lagging_follower_prevents_quiescence_but_an_unreachable_one_does_not(quiet: World) -> None:
     leader = quiet.leader("g0")
     assert leader is not None
     behind = next(id for id in PEERS if id != leader)
@@ -296,20 +299,20 @@ def test_a_follower_that_lags_keeps_its_group_awake_and_one_whose_node_is_lost_d
 
 
 @pytest.mark.slow
-def test_a_quiet_group_wakes_for_a_node_that_stood_still_and_missed_something(quiet: World) -> None:
+def test_quiesced_group_wakes_for_a_paused_node_that_missed_a_write(quiet: World) -> None:
     leader = str(quiet.leader("g0"))
     still = next(id for id in PEERS if id != leader)
     quiet.cut.add(still)
     node = quiet.nodes.pop(still)
     quiet.result(quiet.propose(leader, 1, group="g0"))
     quiet.until(lambda: all_quiet(quiet, *quiet.nodes))
-    quiet.nodes[still] = node  # It does not know that time has passed, and stays quiet.
+    quiet.nodes[still] = node  # It does not know that time has passed, and stays quiesced.
     quiet.cut.clear()
     quiet.until(lambda: quiet.driver(still, "g0").machine.value == 1)
 
 
 @pytest.mark.slow
-def test_a_minority_leader_of_quiet_groups_steps_down(quiet: World) -> None:
+def test_partitioned_leader_of_quiesced_groups_steps_down(quiet: World) -> None:
     leader, led = leader_and_led(quiet)
     quiet.cut.update(PEERS)
     quiet.run(3 * quiet.settings.election_timeout_ms)
@@ -317,15 +320,15 @@ def test_a_minority_leader_of_quiet_groups_steps_down(quiet: World) -> None:
 
 
 @pytest.mark.slow
-def test_quiet_status_tells_when_the_leaders_node_was_heard(quiet: World) -> None:
+def test_contact_ms_of_a_quiesced_group_reflects_the_node_heartbeats(quiet: World) -> None:
     quiet.run(3_000)
     follower = next(id for id in PEERS if id != quiet.leader("g0"))
     assert quiet.driver(follower, "g0").status()["contact_ms"] <= 2 * quiet.settings.heartbeat_ms
 
 
 @pytest.mark.slow
-def test_nodes_that_cannot_keep_up_elect_one_group_after_another_and_not_all_again_and_again(core: Any) -> None:
-    """More would answer each other too late, never go quiet, and leave ever less time for the rest."""
+def test_overloaded_nodes_elect_leaders_for_many_groups_with_few_repeated_elections(core: Any) -> None:
+    """Too many concurrent elections would time out, never quiesce, and leave ever less time for the rest."""
     world = SlowWorld(core, groups=300)
     world.until(lambda: all(world.leader(group) for group in world.names) and all_quiet(world), 30_000)
     terms = [max(world.driver(id, group).raft.term for id in PEERS) for group in world.names]
@@ -333,7 +336,7 @@ def test_nodes_that_cannot_keep_up_elect_one_group_after_another_and_not_all_aga
 
 
 @pytest.mark.slow_cases
-def test_groups_stay_awake_where_that_is_wanted(core: Any) -> None:
+def test_quiesce_after_ms_zero_disables_quiescence(core: Any) -> None:
     world = World(core, settings=Settings(quiesce_after_ms=0))
     world.elect()
     world.run(3_000)
@@ -342,13 +345,13 @@ def test_groups_stay_awake_where_that_is_wanted(core: Any) -> None:
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("body", [b"", bytes(15), bytes(17)])
-def test_an_item_about_going_quiet_that_is_malformed_changes_nothing(world: World, body: bytes) -> None:
+def test_malformed_quiesce_message_is_rejected(world: World, body: bytes) -> None:
     for kind in (QUIESCE, QUIESCE_RESPONSE):
         with pytest.raises(MalformedMessage):
             world.driver("n1", "g0").receive("n2", 1, kind, body)
 
 
-def test_only_the_leader_of_the_term_can_ask_for_quiet(core: Any) -> None:
+def test_follower_quiesces_only_for_its_leader_with_a_matching_term_and_last_index(core: Any) -> None:
     world = World(core, settings=Settings(quiesce_after_ms=100_000))
     world.elect()
     world.run(1_000)
@@ -367,8 +370,8 @@ def test_only_the_leader_of_the_term_can_ask_for_quiet(core: Any) -> None:
     assert raft.quiesced
 
 
-def test_nobody_goes_quiet_for_a_leader_that_has_restarted_since_it_asked(core: Any) -> None:
-    """Frames of both lives in one turn: after a pause of ours, say (sim seed 40)."""
+def test_follower_ignores_a_quiesce_request_of_a_leader_that_has_since_restarted(core: Any) -> None:
+    """Frames of both incarnations arrive in one turn, for example after the follower paused (sim seed 40)."""
     world = World(core, settings=Settings(quiesce_after_ms=100_000))
     world.elect()
     world.run(1_000)
@@ -397,7 +400,7 @@ def running(server: EmbeddedServer, directory: Path, **options: Any) -> Iterator
         yield node
 
 
-def test_a_node_carries_groups_with_machines_of_their_own(server: EmbeddedServer, tmp_path: Path) -> None:
+def test_node_hosts_several_groups_with_separate_state_machines(server: EmbeddedServer, tmp_path: Path) -> None:
     with running(server, tmp_path, groups={"sums": Adder(), "names": "kv"}, bootstrap=True) as node:
         assert node.propose(3).result(10) == 3
         assert node.propose(4, group="sums").result(10) == 7
@@ -418,7 +421,7 @@ def test_a_node_carries_groups_with_machines_of_their_own(server: EmbeddedServer
 
 
 @pytest.mark.slow
-def test_a_group_can_be_founded_in_a_used_directory(server: EmbeddedServer, tmp_path: Path) -> None:
+def test_new_group_can_be_bootstrapped_in_an_existing_data_directory(server: EmbeddedServer, tmp_path: Path) -> None:
     with running(server, tmp_path, groups={"a": Adder()}, bootstrap=True) as node:
         node.propose(1).result(10)
         uuid = inside(node).storage.identity.names_digest
@@ -443,7 +446,9 @@ def test_a_group_can_be_founded_in_a_used_directory(server: EmbeddedServer, tmp_
         ({}, "give either state_machine=, a state machine, or machine="),
     ],
 )
-def test_groups_that_cannot_be_are_refused_at_once(tmp_path: Path, options: dict[str, Any], text: str) -> None:
+def test_node_rejects_invalid_groups_before_creating_its_directory(
+    tmp_path: Path, options: dict[str, Any], text: str
+) -> None:
     with pytest.raises(InvalidArgument, match=text):
         raftplug.Node("n1", peers=["n1"], redis=REFUSED_URL, data_dir=tmp_path / "n1", **options)
     assert not (tmp_path / "n1").exists()
@@ -460,7 +465,7 @@ def test_groups_that_cannot_be_are_refused_at_once(tmp_path: Path, options: dict
     ],
 )
 @pytest.mark.slow
-def test_the_command_refuses_groups_that_cannot_be(tmp_path: Path, options: tuple[str, ...], words: Any) -> None:
+def test_node_command_rejects_invalid_group_options(tmp_path: Path, options: tuple[str, ...], words: Any) -> None:
     more = ("--id", "n1", "--peers", "n1", "--redis", REFUSED_URL, "--data-dir", str(tmp_path / "n1"))
     done = processes.raftplug("node", *more, *options, "--bootstrap")
     assert done.returncode != 0
@@ -485,7 +490,7 @@ class TwoGroups(Cluster):
         return raftplug.Client(self.server.url, group=group)
 
     def leader_of(self, group: str) -> str:
-        """Wait until there is one that runs, and return its id."""
+        """Wait until the group has a running leader, and return its id."""
 
         def look() -> str | None:
             done = processes.invoke("status", "--redis", self.server.url, "--group", group, "--json")
@@ -505,7 +510,7 @@ def two(server: EmbeddedServer, tmp_path: Path) -> Iterator[TwoGroups]:
 
 
 @pytest.mark.slow
-def test_two_groups_have_leaders_of_their_own_and_both_outlive_a_kill(two: TwoGroups, core: Any) -> None:
+def test_two_groups_have_separate_leaders_and_both_survive_a_killed_node(two: TwoGroups, core: Any) -> None:
     two.start(*PEERS, bootstrap=True, core=core.name)
     with two.client("a") as a, two.client("b") as b:
         a.propose({"op": "put", "key": "k", "value": "of a"})
@@ -526,7 +531,7 @@ def test_two_groups_have_leaders_of_their_own_and_both_outlive_a_kill(two: TwoGr
 
 
 @pytest.mark.slow
-def test_the_directory_must_carry_each_group_that_is_given(two: TwoGroups) -> None:
+def test_node_command_refuses_a_group_that_the_data_directory_lacks(two: TwoGroups) -> None:
     two.start("n1", bootstrap=True)
     two.kill("n1")
     options = ("--id", "n1", "--data-dir", str(two.directory / "n1"), "--redis", two.server.url)
@@ -541,7 +546,7 @@ def test_the_directory_must_carry_each_group_that_is_given(two: TwoGroups) -> No
 
 @contextlib.contextmanager
 def two_in_sight(two: TwoGroups, core_name: str) -> Iterator[tuple[raftplug.Node, raftplug.Node]]:
-    """n1 and n2 in this process, where one can see whether they are quiet, and n3, which leads, in its own core's."""
+    """Run n1 and n2 in this process, to observe quiescence, and the leader n3 in a subprocess on the given core."""
     with contextlib.ExitStack() as stack:
         nodes = []
         for id in ("n1", "n2"):
@@ -563,7 +568,7 @@ def sleep_well(*nodes: raftplug.Node) -> None:
 
 
 @pytest.mark.slow
-def test_over_a_real_server_groups_go_quiet_and_each_wakes_on_its_own(two: TwoGroups, core: Any) -> None:
+def test_groups_quiesce_again_after_writes_over_a_real_server(two: TwoGroups, core: Any) -> None:
     with two_in_sight(two, core.name) as (n1, n2):
         term = n1.status("b")["term"]
         for value in (1, 2):
@@ -574,7 +579,7 @@ def test_over_a_real_server_groups_go_quiet_and_each_wakes_on_its_own(two: TwoGr
 
 
 @pytest.mark.slow
-def test_over_a_real_server_quiet_groups_outlive_the_kill_of_their_leaders_node(two: TwoGroups, core: Any) -> None:
+def test_quiesced_groups_survive_a_killed_leader_over_a_real_server(two: TwoGroups, core: Any) -> None:
     with two_in_sight(two, core.name) as (n1, n2):
         two.kill("n3")
         wait_until(lambda: not {"n3", None} & {*n1.leaders().values(), *n2.leaders().values()}, "new leaders of both")
@@ -588,7 +593,7 @@ def test_over_a_real_server_quiet_groups_outlive_the_kill_of_their_leaders_node(
 
 
 @pytest.mark.slow
-def test_over_a_real_server_a_restart_of_the_leaders_node_wakes_its_groups(two: TwoGroups, core: Any) -> None:
+def test_quiesced_groups_elect_again_after_a_leader_restart_over_a_real_server(two: TwoGroups, core: Any) -> None:
     with two_in_sight(two, core.name) as (n1, n2):
         terms = {group: n1.status(group)["term"] for group in ("a", "b")}
         two.kill("n3")

@@ -1,4 +1,4 @@
-"""The hand-over of a node's loop between two threads, in every order of their steps: see `node.loop_thread`."""
+"""Explores every interleaving of two threads that hand a node's loop to each other: see `node.loop_thread`."""
 
 from __future__ import annotations
 
@@ -41,11 +41,11 @@ MOST_STEPS = 200
 class Schedule:
     """Runs two threads, one at a time, each from one point to its next.
 
-    Where both can go on, there is a choice: FIRST, and in a later schedule SECOND; or ONLY the first one, where another
-    schedule came to the same state before, and has continued from it both ways.
+    Where both can run, there is a choice: FIRST, and in a later schedule SECOND; or ONLY the first thread, if another
+    schedule reached the same state before and explored both continuations.
 
     Args:
-        choices: those at the beginning.
+        choices: the initial choices.
         seen: the states in which there was a choice.
 
     Attributes:
@@ -68,7 +68,7 @@ class Schedule:
         self._here = threading.local()
 
     def start(self, name: str, target: Callable[..., object], *arguments: Any) -> threading.Thread:
-        """In the place of `threads.start`: this process has room for two threads."""
+        """Replaces `threads.start`, and allows only two threads."""
         number = len(self._at)
         if number == 2:
             raise Unavailable("no thread could be started")
@@ -86,7 +86,7 @@ class Schedule:
         return self.threads[-1]
 
     def point(self, what: str) -> None:
-        """The other thread may go on before this one does."""
+        """Mark a scheduling point: the other thread may run before this one continues."""
         number = getattr(self._here, "number", None)
         if number is not None and not self._is_over.is_set():
             self._at[number] = f"{what} after {self._at[number].split()[0]}"
@@ -94,21 +94,21 @@ class Schedule:
                 self._go[number].acquire()
 
     def run(self) -> None:
-        """Let the threads go on until neither can."""
-        self._go[0].release()  # It watches: there is nothing to take yet.
+        """Run the threads until neither can continue."""
+        self._go[0].release()  # The watchdog thread: it has nothing to take over yet.
         assert self._is_over.wait(PATIENCE_S), self._at
         for go in self._go:
             go.release()
 
     def next_choices(self) -> list[int]:
-        """Those of the next order; none after the last one."""
+        """Return the choices of the next interleaving, or an empty list after the last one."""
         choices = self.choices[:]
         while choices and choices[-1] != FIRST:
             choices.pop()
         return [*choices[:-1], SECOND] if choices else []
 
     def _go_on(self) -> int | None:
-        """Choose a thread and let it go on.  Returns its number."""
+        """Choose a thread, let it run, and return its number."""
         able = [number for number, what in enumerate(self._at) if self._can_go_on(what)]
         if len(able) == 2:
             self._steps += 1
@@ -132,7 +132,7 @@ class Schedule:
 
 
 class Turn(UnfinishedTurn):
-    """A turn whose shared steps are points."""
+    """A turn whose shared steps are scheduling points."""
 
     schedule: Schedule
 
@@ -304,7 +304,7 @@ class Lone:
 
 
 @pytest.mark.slow
-def test_in_every_order_of_two_threads_each_job_is_done_and_each_message_sent_once(
+def test_each_transition_is_written_applied_and_answered_once_in_every_interleaving(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.CRITICAL, "raftplug")

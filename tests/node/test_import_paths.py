@@ -38,7 +38,7 @@ class OrderBook(raftplug.Replicated):
         ("broken_bank:Bank", "No module named 'absent'"),
     ],
 )
-def test_a_wrong_path_gets_an_error_that_names_the_fault(path, text, tmp_path, monkeypatch):
+def test_wrong_state_machine_import_path_raises_an_error_that_names_the_mistake(path, text, tmp_path, monkeypatch):
     directory = tmp_path / "own_app"
     (directory / "email").mkdir(parents=True)
     (directory / "broken_bank.py").write_text("import absent\n")

@@ -1,4 +1,7 @@
-"""A node repairs its journal and its stored snapshot: from memory while it runs, and from the leader at a start."""
+"""A node repairs its journal and its stored snapshot: from memory while it runs, and from the leader at startup.
+
+The fixture `d` runs three nodes that have the first half of ITEMS in a snapshot, and the rest in the log.
+"""
 
 import errno
 import os
@@ -31,7 +34,7 @@ def d(tmp_path):
 
 
 def flip(directory, text):
-    """Change each copy of `text` as a disk does, without a new time of modification.  Return the files."""
+    """Corrupt each copy of `text` as a disk would, keeping the modification time.  Return the changed files."""
     paths = [path for path in directory.glob("raftplug.journal*") if text in path.read_bytes()]
     assert paths
     for path in paths:
@@ -62,7 +65,7 @@ def assert_repaired(d, id):
 
 
 @pytest.mark.parametrize("text", [b"in the snapshot", b"in the log", pytest.param(b"raftplug", marks=pytest.mark.slow)])
-def test_a_reported_file_is_written_again_from_memory(d, text):
+def test_journal_file_reported_as_corrupt_is_rewritten_from_memory(d, text):
     for path in flip(d.root / "n1", text):
         d.nodes["n1"]._storage.repair_file(path.name, "a flipped bit")
     assert_repaired(d, "n1")
@@ -95,7 +98,7 @@ def test_a_running_node_survives_unreadable_files(d, monkeypatch):
 
 
 @pytest.mark.slow
-def test_a_leader_with_a_damaged_snapshot_fills_a_new_host(d):
+def test_leader_with_a_corrupt_snapshot_still_brings_an_empty_node_up_to_date(d):
     leader = d.nodes["n1"].leader
     other = next(id for id in IDS if id != leader)
     flip(d.root / leader, b"in the snapshot")
@@ -106,7 +109,7 @@ def test_a_leader_with_a_damaged_snapshot_fills_a_new_host(d):
 
 
 @pytest.mark.slow
-def test_a_backup_gets_a_new_snapshot_at_the_same_index(d):
+def test_backup_from_a_node_with_a_corrupt_snapshot_is_valid_and_repairs_the_node(d):
     d.client().snapshot("n1")
     flip(d.root / "n1", b"in the snapshot")
     d.client().backup(d.root / "backup", id="n1")
@@ -117,7 +120,7 @@ def test_a_backup_gets_a_new_snapshot_at_the_same_index(d):
 @pytest.mark.parametrize("has_joined", [False, True])
 @pytest.mark.parametrize("text", [b"in the snapshot", b"in the log", b"data directory"])
 @pytest.mark.slow_cases
-def test_a_node_that_starts_with_damage_repairs_it(d, text, has_joined):
+def test_node_that_starts_with_a_corrupt_journal_repairs_it(d, text, has_joined):
     if has_joined:
         d.replace_volume("n1")
         d.until(lambda: d.has_caught_up("n1"))
@@ -130,7 +133,7 @@ def test_a_node_that_starts_with_damage_repairs_it(d, text, has_joined):
 
 
 @pytest.mark.slow
-def test_a_node_without_its_snapshot_helps_to_elect_the_one_that_repairs_it(d):
+def test_node_with_a_corrupt_snapshot_still_votes_and_is_repaired_by_the_new_leader(d):
     for id in IDS:
         d.kill(id)
     flip(d.root / "n1", b"in the snapshot")
@@ -140,7 +143,7 @@ def test_a_node_without_its_snapshot_helps_to_elect_the_one_that_repairs_it(d):
 
 @pytest.mark.parametrize("leads", [False, True])
 @pytest.mark.slow
-def test_a_machine_that_is_reset_beside_a_damaged_snapshot_gets_the_state_of_a_peer(d, leads):
+def test_reset_state_machine_with_a_corrupt_snapshot_gets_its_state_from_a_peer(d, leads):
     id = next(id for id in IDS if (d.nodes[id].leader == id) == leads)
     d.client().snapshot(id)
     flip(d.root / id, b"in the snapshot")
@@ -152,7 +155,7 @@ def test_a_machine_that_is_reset_beside_a_damaged_snapshot_gets_the_state_of_a_p
 
 
 @pytest.mark.slow
-def test_a_damaged_snapshot_is_refused_where_repair_is_off(d):
+def test_start_with_a_corrupt_snapshot_fails_if_repair_log_is_off(d):
     d.kill("n1")
     flip(d.root / "n1", b"in the snapshot")
     with pytest.raises(Corrupt, match="empty directory"):
@@ -160,7 +163,7 @@ def test_a_damaged_snapshot_is_refused_where_repair_is_off(d):
 
 
 @pytest.mark.slow
-def test_the_remedy_for_logs_that_are_all_damaged_works(d):
+def test_suggested_members_recover_works_when_all_logs_are_corrupt(d):
     for id in IDS:
         d.kill(id)
         flip(d.root / id, b"in the log" if id == "n2" else b"in the snapshot")
@@ -183,7 +186,7 @@ def test_the_remedy_for_logs_that_are_all_damaged_works(d):
 
 @pytest.mark.parametrize("size", [0, 34, 4096])
 @pytest.mark.slow
-def test_the_format_file_is_written_again_whatever_it_holds(d, size):
+def test_corrupt_format_file_is_rewritten_whatever_its_size(d, size):
     d.kill("n1")
     (d.root / "n1" / "raftplug.journal").write_bytes(os.urandom(size))
     d.start("n1")
@@ -191,7 +194,7 @@ def test_the_format_file_is_written_again_whatever_it_holds(d, size):
 
 
 @pytest.mark.slow
-def test_the_remedies_for_a_journal_that_another_process_deletes_work(d):
+def test_suggested_remedy_works_when_another_process_deletes_a_journal_file(d):
     (d.root / "n1" / "raftplug.journal.000001.a").unlink()
     assert "restart the node" in str(d.until(lambda: d.nodes["n1"].failure))
     d.kill("n1")
@@ -204,7 +207,7 @@ def test_the_remedies_for_a_journal_that_another_process_deletes_work(d):
 
 
 @pytest.mark.slow
-def test_the_only_node_is_told_to_restore_a_backup(tmp_path):
+def test_verify_suggests_restoring_a_backup_for_a_corrupt_sole_node(tmp_path):
     with Deployment(tmp_path, peers=["n1"]) as d:
         d.start("n1")
         for item in ITEMS:

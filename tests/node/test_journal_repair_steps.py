@@ -1,4 +1,4 @@
-"""One step of a journal's repair: what the replicas are told, and which entries the storage gets from their memory."""
+"""Unit tests for `JournalRepair.step`: what it reports to replicas, and which entries it restores from their memory."""
 
 from types import SimpleNamespace
 from unittest.mock import Mock
@@ -25,7 +25,7 @@ def storage():
     return Mock(damage="a flipped bit", lost_slots=[], lost_entries=[])
 
 
-def test_a_whole_journal_is_left_alone(storage):
+def test_intact_journal_is_not_repaired(storage):
     storage.damage = ""
     driver = replica()
     JournalRepair(storage, {"a": driver}, Mock()).step()
@@ -33,12 +33,12 @@ def test_a_whole_journal_is_left_alone(storage):
     assert driver.damage.findings == 0
 
 
-def test_the_storage_leaves_a_truncated_file_to_the_repair(storage):
+def test_journal_repair_tells_the_storage_to_survive_truncation(storage):
     JournalRepair(storage, {}, Mock())
     storage.survive_truncation.assert_called_once()
 
 
-def test_each_group_has_the_problem_until_the_journal_is_whole(storage):
+def test_each_group_reports_the_problem_until_the_journal_is_repaired(storage):
     drivers = {"a": replica(), "b": replica()}
     repair = JournalRepair(storage, drivers, Mock())
     for damage, problems, repairs in [("a flipped bit", 1, 0), ("", 0, 1), ("another", 1, 1)]:
@@ -71,7 +71,7 @@ def test_a_lost_snapshot_is_replaced_if_it_is_the_current_one(storage, slot, is_
         pytest.param(LostEntries("removed", 12, 15), None, id="of a removed group"),
     ],
 )
-def test_the_storage_gets_only_entries_that_it_had_and_no_snapshot_covers(storage, lost, restored):
+def test_repair_restores_only_stable_entries_that_no_snapshot_covers(storage, lost, restored):
     storage.lost_entries = [lost]
     JournalRepair(storage, {"a": replica()}, Mock()).step()
     storage.mend.assert_called_once_with({lost: restored} if restored else {})

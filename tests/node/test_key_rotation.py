@@ -36,7 +36,7 @@ def single(tmp_path):
 
 
 @pytest.mark.parametrize("key", [SIGNING, ENCRYPTING], ids=["signing", "encrypting"])
-def test_the_transport_sees_the_data_only_with_a_signing_key(tmp_path, key):
+def test_frames_contain_plaintext_with_a_signing_key_but_not_with_an_encrypting_key(tmp_path, key):
     with (
         Deployment(tmp_path, key=key) as cluster,
         Client(cluster.url, "a", key=key) as client,
@@ -70,21 +70,21 @@ def test_running_nodes_encrypt_after_a_rotation(tmp_path):
         assert frames and not any(MARKER in frame for frame in frames)
 
 
-def test_the_client_of_a_service_gets_the_new_key(single):
+def test_client_options_provide_the_new_key_after_a_rotation(single):
     node = single.nodes["n1"]
     rotate(single)
     with Client(group="a", **node.client_options()) as client:
         assert client.read(None) == ["before"]
 
 
-def test_a_refused_key_does_not_reach_the_services(single):
+def test_rejected_rotate_key_leaves_client_options_unchanged(single):
     node = single.nodes["n1"]
     with pytest.raises(InvalidArgument, match="too short"):
         node.rotate_key("short")
     assert node.client_options()["key"] == SIGNING
 
 
-def test_a_client_that_was_trusted_cannot_write_with_the_retired_key(single):
+def test_connected_client_cannot_write_with_the_retired_key(single):
     node = single.nodes["n1"]
     with Client(single.url, "a", key=SIGNING) as client:
         client.propose("trusted")
@@ -93,7 +93,7 @@ def test_a_client_that_was_trusted_cannot_write_with_the_retired_key(single):
     assert node.read(None) == ["before", "trusted"]
 
 
-def test_a_node_reports_and_announces_its_new_key_at_once(single):
+def test_status_and_discovery_record_show_the_new_key_after_a_rotation(single):
     node = single.nodes["n1"]
     rotate(single)
     [key] = cluster_keys(ENCRYPTING)
@@ -102,7 +102,7 @@ def test_a_node_reports_and_announces_its_new_key_at_once(single):
     assert node.status()["keys"] == record["keys"] == [{"id": key.id, "encrypts": True}]
 
 
-def test_the_transport_gets_the_secrets_of_each_step(single, monkeypatch):
+def test_transport_gets_set_secrets_at_each_rotation_step(single, monkeypatch):
     told = []
     monkeypatch.setattr(MemoryCluster, "set_secrets", lambda self, secrets: told.append(secrets))
     rotate(single)

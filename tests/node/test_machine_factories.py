@@ -29,7 +29,7 @@ def plugins_with(**hooks):
     return plugins
 
 
-def test_each_machine_has_its_directory_is_closed_once_and_resumes(tmp_path):
+def test_each_machine_gets_its_own_directory_is_closed_once_and_resumes_after_a_restart(tmp_path):
     plugins = Plugins()
     plugins.register(stored_sum)
     groups = {"a": "sum", "A": StoredSum, "..": StoredSum}
@@ -65,7 +65,7 @@ def test_no_factory_is_called_for_a_directory_in_use(tmp_path):
 
 
 @pytest.mark.slow
-def test_defaults_and_a_close_with_another_meaning_are_left_alone(tmp_path):
+def test_factory_defaults_are_kept_and_unrelated_close_methods_are_not_called(tmp_path):
     closed = []
 
     class Auction:
@@ -89,7 +89,7 @@ def test_defaults_and_a_close_with_another_meaning_are_left_alone(tmp_path):
     assert not closed
 
 
-def test_a_close_that_raises_keeps_nothing_else_open(tmp_path, caplog):
+def test_close_that_raises_is_logged_and_the_other_machines_are_still_closed(tmp_path, caplog):
     class Failing(StoredSum):
         def close(self):
             super().close()
@@ -101,7 +101,7 @@ def test_a_close_that_raises_keeps_nothing_else_open(tmp_path, caplog):
     assert f"(at {__file__}:" in caplog.text
 
 
-def test_a_stop_names_a_slow_close_and_waits_for_its_end(tmp_path, caplog, monkeypatch):
+def test_stop_warns_about_a_slow_close_and_waits_for_it(tmp_path, caplog, monkeypatch):
     class Slow(StoredSum):
         def close(self):
             wait_until(lambda: caplog.text.count("the state machine of group b to close") >= 2, "two warnings")
@@ -116,7 +116,7 @@ def test_a_stop_names_a_slow_close_and_waits_for_its_end(tmp_path, caplog, monke
     ("given", "text"),
     [(["a"], "NAME=VALUE"), (["a=1", "default:a=2"], "twice"), (["x:a=1"], "unknown group"), (["a=1"], "no options")],
 )
-def test_no_option_is_dropped_in_silence(tmp_path, given, text):
+def test_invalid_or_unused_machine_options_are_rejected(tmp_path, given, text):
     with pytest.raises(InvalidArgument, match=text):
         node(tmp_path, state_machine=lambda directory: None, machine_options=machine_options(given))
 
@@ -129,7 +129,7 @@ def test_a_client_uses_the_plugins_that_it_is_given(tmp_path):
 
 
 @pytest.mark.slow
-def test_the_kit_passes_a_sound_machine_and_removes_its_scratch_directories(tmp_path, monkeypatch):
+def test_machine_checks_pass_for_a_correct_machine_and_remove_their_scratch_directories(tmp_path, monkeypatch):
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     monkeypatch.setenv("TMPDIR", str(tmp_path))
     outcomes = list(run(machine.checks(StoredSum, queries=[None], options={"size": 1})))
@@ -138,7 +138,7 @@ def test_the_kit_passes_a_sound_machine_and_removes_its_scratch_directories(tmp_
 
 
 @pytest.mark.slow
-def test_the_kit_finds_an_index_that_is_not_committed_with_the_state():
+def test_machine_checks_detect_an_index_that_is_not_committed_with_the_state():
     (check,) = [each for each in machine.checks(LateIndex) if "restart" in each.name]
     with pytest.raises(CheckFailed, match="after a crash"):
         check()

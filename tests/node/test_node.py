@@ -1,4 +1,4 @@
-"""`Node` as people use it: futures and asyncio, and what is refused."""
+"""Tests for the public API of `Node`: proposals, reads, futures, asyncio, and invalid arguments."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ def test_a_future_can_be_waited_for_and_awaited(node: raftplug.Node) -> None:
     assert asyncio.run(add()) == list(range(2, 13))
 
 
-def test_a_thread_that_waits_without_limit_goes_on_when_its_future_ends(node: raftplug.Node) -> None:
+def test_future_result_without_a_timeout_returns_when_the_proposal_completes(node: raftplug.Node) -> None:
     results: list[int] = []
     thread = threading.Thread(target=lambda: results.append(node.propose({"add": 1}).result()), daemon=True)
     thread.start()
@@ -108,19 +108,19 @@ def test_propose_and_read_work_on_every_node(three: SimpleNamespace) -> None:
 
 
 @pytest.mark.slow
-def test_a_transition_that_raises_has_its_error_as_its_result_on_every_node(three: SimpleNamespace) -> None:
+def test_transition_that_raises_fails_with_transition_failed_on_leader_and_follower(three: SimpleNamespace) -> None:
     for node in (three.leader, three.follower):
         with pytest.raises(errors.TransitionFailed, match="ValueError: nothing to add"):
             node.propose({"add": None}).result(timeout=10)
 
 
-def test_a_query_that_raises_is_the_readers_error_and_hurts_nobody(node: raftplug.Node) -> None:
+def test_query_that_raises_fails_with_query_failed_and_stops_no_node(node: raftplug.Node) -> None:
     with pytest.raises(errors.QueryFailed, match=r"^ZeroDivisionError: "):
         node.read(lambda counter: 1 // counter.value)
     assert node.propose({"add": 1}).result(timeout=10) == 1
 
 
-def test_what_cannot_be_proposed_is_refused_at_once(node: raftplug.Node) -> None:
+def test_propose_rejects_an_unencodable_or_oversized_transition_immediately(node: raftplug.Node) -> None:
     with pytest.raises(errors.InvalidTransition):
         node.propose({"add": {1, 2}})
     with pytest.raises(errors.TooLarge):
@@ -128,7 +128,7 @@ def test_what_cannot_be_proposed_is_refused_at_once(node: raftplug.Node) -> None
     assert node.propose({"add": 1}).result(timeout=10) == 1
 
 
-def test_a_stopped_node_answers_what_is_pending_and_refuses_more(node: raftplug.Node) -> None:
+def test_stop_completes_pending_proposals_and_later_ones_raise_unavailable(node: raftplug.Node) -> None:
     futures = [node.propose({"add": 1}) for _ in range(1000)]
     node.stop()
     for future in futures:
@@ -165,7 +165,7 @@ def test_a_node_that_was_restarted_has_its_state_with_and_without_bootstrap(
         ({"group": "a/b"}, "group"),
     ],
 )
-def test_arguments_that_cannot_be_are_named(tmp_path: Path, arguments: dict[str, Any], why: str) -> None:
+def test_node_rejects_invalid_arguments_and_names_them(tmp_path: Path, arguments: dict[str, Any], why: str) -> None:
     given: dict[str, Any] = {
         "id": "n1",
         "peers": ["n1"],
@@ -181,7 +181,7 @@ def test_arguments_that_cannot_be_are_named(tmp_path: Path, arguments: dict[str,
 
 
 @pytest.mark.slow
-def test_a_state_machine_without_memory_stops_its_node_and_says_so(
+def test_memory_error_in_a_state_machine_stops_the_node_and_sets_failure(
     valkey_server: EmbeddedServer, tmp_path: Path
 ) -> None:
     class Exhausted(Counter):
@@ -196,7 +196,7 @@ def test_a_state_machine_without_memory_stops_its_node_and_says_so(
     assert isinstance(node.failure, MemoryError)
 
 
-def test_a_stopped_node_answers_the_reads_that_no_quorum_confirmed(
+def test_stop_fails_requests_that_are_waiting_for_a_quorum_with_unavailable(
     valkey_server: EmbeddedServer, tmp_path: Path
 ) -> None:
     options: Any = {"redis": valkey_server.url, "data_dir": tmp_path / "n1", "state_machine": Counter()}

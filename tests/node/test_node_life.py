@@ -1,4 +1,4 @@
-"""A node's beginning and end: what it leaves behind, whom it tells, and what it refuses meanwhile."""
+"""Starting and stopping a `Node`: pending requests, subscriptions, leadership and the data directory's lock."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class Sum(StateMachine):
 
 @pytest.fixture
 def start(tmp_path: Path) -> Iterator[Callable[..., Node]]:
-    """Starts nodes of one cluster, in memory but for their directories."""
+    """Return a function that starts a node with an in-memory transport and a real data directory."""
     hub, nodes = MemoryHub(), list[Node]()
 
     def start_node(id: str = "n1", peers: tuple[str, ...] = ("n1",), **more: Any) -> Node:
@@ -45,14 +45,14 @@ def start(tmp_path: Path) -> Iterator[Callable[..., Node]]:
         node.stop()
 
 
-def test_calls_that_the_loop_does_not_come_to_are_bounded(start: Callable[..., Node]) -> None:
+def test_requests_beyond_max_pending_raise_overloaded_while_the_loop_is_blocked(start: Callable[..., Node]) -> None:
     node = start(settings=Settings(max_pending=10))
     assert node.propose(1, timeout=PATIENCE_S).result(PATIENCE_S) == 1
     held, release = threading.Event(), threading.Event()
     loop = inside(node).loop
 
     def hold() -> None:
-        loop._executors.commit(lambda: None, lambda _: held.set())  # Earlier jobs of the disk have queued their calls.
+        loop._executors.commit(lambda: None, lambda _: held.set())  # Earlier disk jobs have queued their calls.
         release.wait(PATIENCE_S)
 
     loop.call(None, hold)
@@ -66,8 +66,8 @@ def test_calls_that_the_loop_does_not_come_to_are_bounded(start: Callable[..., N
     assert [future.result(PATIENCE_S) for future in futures] == list(range(2, 2 + room))
 
 
-def test_a_stop_ends_everything_that_somebody_waits_for(start: Callable[..., Node]) -> None:
-    """Without a quorum nothing is answered before."""
+def test_stop_ends_all_pending_futures_and_subscriptions(start: Callable[..., Node]) -> None:
+    """The node has no quorum, so no request completes before the stop."""
     node = start(peers=("n1", "n2"))
     events = node.subscribe()
     seen = threading.Thread(target=lambda: list(events), daemon=True)
@@ -81,7 +81,7 @@ def test_a_stop_ends_everything_that_somebody_waits_for(start: Callable[..., Nod
     assert not seen.is_alive()
 
 
-def test_a_node_that_fails_ends_everything_that_somebody_waits_for(start: Callable[..., Node]) -> None:
+def test_node_failure_ends_all_pending_futures_and_subscriptions(start: Callable[..., Node]) -> None:
     proposed = threading.Event()
 
     class Exhausted(Sum):
@@ -104,7 +104,7 @@ def test_a_node_that_fails_ends_everything_that_somebody_waits_for(start: Callab
         node.propose(1)
 
 
-def test_a_leader_that_stops_has_a_successor_before_it_is_gone() -> None:
+def test_leader_transfers_leadership_before_stop_returns() -> None:
     with VirtualCluster(Sum) as cluster:
         assert cluster.client.propose(1) == 1
         leader = cluster.client.status()["leader"]
@@ -112,7 +112,7 @@ def test_a_leader_that_stops_has_a_successor_before_it_is_gone() -> None:
         assert any(node.leader not in (None, leader) for node in cluster.nodes.values())
 
 
-def test_a_start_that_is_refused_keeps_no_hold_of_the_directory(start: Callable[..., Node]) -> None:
+def test_refused_start_releases_the_data_directory(start: Callable[..., Node]) -> None:
     start().stop()
     with pytest.raises(InvalidArgument, match="no group 'other'"):
         start(group="other", bootstrap=False)

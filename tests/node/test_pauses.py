@@ -1,4 +1,4 @@
-"""A pause inside a turn, and a job that outlasts its group."""
+"""Timing edge cases of a node's loop: a pause within a turn, and an apply job that outlives its group."""
 
 import pytest
 
@@ -10,7 +10,7 @@ from support.world import IDS, World
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("place", ["transport", "commit"])
-def test_a_lease_is_judged_by_a_time_after_the_read_arrived(core, place):
+def test_lease_read_after_a_pause_within_a_turn_returns_no_stale_value(core, place):
     world = World(core, settings=Settings(lease_ms=400))
     pauses, reads = [], []
 
@@ -22,7 +22,7 @@ def test_a_lease_is_judged_by_a_time_after_the_read_arrived(core, place):
             world.result(world.propose(world.elect(), {"add": 100}))
             world.nodes[id] = node
             reads.append(world.read(id, consistency=LEASE))
-            node.mark_ready(world.driver(id))  # As a turn that was handed over leaves it.
+            node.mark_ready(world.driver(id))  # As after a turn that another thread took over.
 
     for id in IDS:
         world.restart(id, commit_here=lambda job, done, id=id: (pause(id, "commit"), run_here(job, done)))
@@ -39,7 +39,7 @@ def test_a_lease_is_judged_by_a_time_after_the_read_arrived(core, place):
 
 
 @pytest.mark.slow_cases
-def test_a_job_that_ends_after_the_removal_from_its_group_leaves_the_other_groups_running(core):
+def test_apply_job_that_ends_after_removal_from_its_group_leaves_other_groups_running(core):
     world = World(core, groups=("a", "b"))
     leader = world.elect()
     slow, blocks, jobs = next(id for id in IDS if id != leader), [], []

@@ -81,11 +81,11 @@ def run(directory, program, **modules):
 
 
 @pytest.mark.parametrize("program", ["", "import warehouse"], ids=["by raftplug", "by the program"])
-def test_a_plugin_may_create_clients_above_its_hooks(tmp_path, program):
+def test_plugin_may_create_clients_at_import_before_defining_its_hooks(tmp_path, program):
     run(tmp_path, program, warehouse=MACHINE + CLIENT_IN_A_THREAD + CLIENT + HOOK)
 
 
-def test_a_plugin_may_run_its_machine_at_import_and_observes_that_node_afterwards(tmp_path):
+def test_plugin_may_start_a_node_at_import_and_its_later_hooks_observe_that_node(tmp_path):
     program = """
 import raftplug, warehouse
 with raftplug.Client("memory://shop") as client:
@@ -96,11 +96,11 @@ assert warehouse.observed.wait(60)
 
 
 @pytest.mark.parametrize("plugin", ["from shop import Stock" + HOOK, LAZY_HOOK], ids=["at import", "in its hook"])
-def test_a_plugin_may_need_the_module_that_is_asking_for_the_plugins(tmp_path, plugin):
+def test_plugin_may_import_the_module_that_is_loading_the_plugins(tmp_path, plugin):
     run(tmp_path, "import shop", warehouse=plugin, shop=CLIENT + LISTS_MACHINES + MACHINE)
 
 
-def test_a_thread_waits_for_the_plugin_that_another_thread_imports(tmp_path):
+def test_machine_lookup_waits_for_a_plugin_that_another_thread_is_importing(tmp_path):
     program = """
 import threading, raftplug.plugins
 began, asked = threading.Event(), threading.Event()
@@ -114,5 +114,5 @@ plugins.machine("stock")
     run(tmp_path, program, warehouse=pause + CLIENT + MACHINE + HOOK)
 
 
-def test_the_hooks_need_no_import_of_their_own():
+def test_raftplug_hooks_is_available_without_a_separate_import():
     subprocess.run([sys.executable, "-c", "import raftplug; assert raftplug.hooks.hookimpl"], check=True)

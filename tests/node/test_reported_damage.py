@@ -1,4 +1,4 @@
-"""Damage after a power cut that has kept the nodes of other systems from starting."""
+"""Nodes recover from kinds of power-loss corruption that have kept other systems from starting."""
 
 import os
 import shutil
@@ -42,7 +42,7 @@ def put_text_into_the_log(directory, older):
 @pytest.mark.parametrize(
     "damage", [lose_the_database, put_the_database_behind_the_snapshot, empty_the_small_files, put_text_into_the_log]
 )
-def test_two_damaged_nodes_of_three_return_without_help(tmp_path, damage):
+def test_two_of_three_nodes_recover_automatically_from_power_loss_corruption(tmp_path, damage):
     settings = raftplug.Settings(keep_entries=1, min_free_disk_bytes=0)
     with Deployment(tmp_path, {"a": lambda: raftplug.keyed(Cart)}, settings=settings) as d:
         d.start()

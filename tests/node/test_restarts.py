@@ -38,7 +38,7 @@ def test_a_clean_stop_leaves_a_snapshot_of_every_group(tmp_path: Path) -> None:
         assert [each.result(10) for each in [node.propose({"add": 1}, group=name) for name in names]] == [1] * 50
     for name in names[::7]:
         shown = json.loads(run("log", tmp_path, "--group", name, "--json").output)
-        assert shown["snapshot"] > 0  # A seal may fall due during the stop.
+        assert shown["snapshot"] > 0  # A digest (seal) entry may become due during the stop.
         assert [each["kind"] for each in shown["entries"] if each["index"] > shown["snapshot"]] in ([], ["seal"])
         assert {"add": 1} in [entry["value"] for entry in shown["entries"]]
 
@@ -53,7 +53,7 @@ def test_kill_leaves_no_snapshot() -> None:
         assert three.nodes["n1"].read(None, consistency="stale") == 1
 
 
-def test_the_commands_show_and_skip_an_entry_that_stops_the_node(tmp_path: Path) -> None:
+def test_log_and_skip_commands_show_and_skip_an_entry_that_stops_the_node(tmp_path: Path) -> None:
     with sole(tmp_path, state_machine=Fragile()) as node:
         assert node.propose({"add": 5}).result(10) == 5
         node.propose({"add": -1})
@@ -66,7 +66,7 @@ def test_the_commands_show_and_skip_an_entry_that_stops_the_node(tmp_path: Path)
     assert "marked" not in run("log", tmp_path).output
     assert run("skip", tmp_path, "--entry", index).exit_code == 0
     assert "(marked to be skipped)" in run("log", tmp_path).output
-    recover(tmp_path, "n1")  # It keeps the record.
+    recover(tmp_path, "n1")  # Recovery keeps the skip mark.
     with sole(tmp_path, state_machine=Fragile()) as node:
         assert node.propose({"add": 1}).result(10) == 6
     assert json.loads(run("log", tmp_path, "--json").output)["skipped"] == [index]

@@ -1,4 +1,4 @@
-"""Nodes scrub their files in turn and at a bounded rate, repair what they find, and disturb nothing."""
+"""Nodes scrub their files at staggered times and a bounded rate, repair any corruption, and disturb nothing."""
 
 import os
 from itertools import pairwise
@@ -44,7 +44,7 @@ def await_scrub(site, id="n1"):
 
 
 @pytest.mark.slow
-def test_nodes_take_turns_once_in_an_interval(tmp_path):
+def test_nodes_scrub_once_per_interval_at_staggered_times(tmp_path):
     with deployment(tmp_path) as site:
         site.start().sleep(2 * INTERVAL_S)
         times = [await_scrub(site, id) for id in (*IDS, "n1")]
@@ -64,7 +64,7 @@ def test_restarts_neither_postpone_nor_repeat_a_scrub(tmp_path, monkeypatch):
     assert len(times) in (3, 4)
 
 
-def test_a_time_from_a_wrong_clock_postpones_no_scrub(tmp_path):
+def test_scrub_time_in_the_future_does_not_postpone_the_next_scrub(tmp_path):
     with deployment(tmp_path) as site:
         site.start()
         write_scrub_time(str(tmp_path / "n1"), 2 * site.clock.wall_ms())
@@ -91,7 +91,7 @@ def test_scrubs_can_be_disabled(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("machine", [Ledger, WithFiles])
-def test_an_idle_cluster_rests_through_a_scrub(tmp_path, machine, monkeypatch):
+def test_scrub_does_not_wake_an_idle_cluster(tmp_path, machine, monkeypatch):
     monkeypatch.setattr(MemoryCluster, "is_metered", True, raising=False)
     with deployment(tmp_path, machine, snapshot_entries=1) as site:
         site.start().client().propose(1)
@@ -105,7 +105,7 @@ def test_an_idle_cluster_rests_through_a_scrub(tmp_path, machine, monkeypatch):
 
 
 @pytest.mark.slow
-def test_a_slow_scrub_keeps_its_rate_and_takes_compaction_for_no_damage(tmp_path, monkeypatch):
+def test_slow_scrub_keeps_its_rate_limit_and_does_not_mistake_compaction_for_corruption(tmp_path, monkeypatch):
     monkeypatch.setattr(scrubber, "BYTES_PER_S", 1 << 20)
     with deployment(tmp_path, interval_s=1, snapshot_entries=1) as site:
         site.start("n1", peers=["n1"]).client().propose(os.urandom(300_000))
@@ -120,7 +120,7 @@ def test_a_slow_scrub_keeps_its_rate_and_takes_compaction_for_no_damage(tmp_path
 
 @pytest.mark.slow
 @pytest.mark.parametrize("snapshot_entries", [0, 2])
-def test_damage_to_an_old_journal_file_is_repaired_without_a_request(tmp_path, snapshot_entries):
+def test_scrub_finds_and_repairs_corruption_in_an_old_journal_file(tmp_path, snapshot_entries):
     items = [b"needle", *(os.urandom(200_000) for _ in range(7))]
     with deployment(tmp_path, snapshot_entries=snapshot_entries) as site:
         site.start()
@@ -141,7 +141,7 @@ def test_damage_to_an_old_journal_file_is_repaired_without_a_request(tmp_path, s
         assert site.client().read(None, at="n1") == items
 
 
-def test_damage_to_the_files_of_a_machine_is_repaired_without_a_request(tmp_path):
+def test_scrub_finds_and_repairs_corruption_in_a_state_machines_files(tmp_path):
     with deployment(tmp_path, WithFiles) as site:
         site.start().client().propose(1)
         site.nodes["n1"]._runtime.machines["a"].is_damaged = True
@@ -150,7 +150,7 @@ def test_damage_to_the_files_of_a_machine_is_repaired_without_a_request(tmp_path
         assert site.client().read(None, at="n1") == [1]
 
 
-def test_a_scrub_runs_the_check_of_a_machine_to_its_end(tmp_path, monkeypatch):
+def test_scrub_runs_verify_state_files_to_completion(tmp_path, monkeypatch):
     steps = iter([1, 1, 1])
     monkeypatch.setattr(WithFiles, "verify_state_files", lambda self: steps)
     with deployment(tmp_path, WithFiles, interval_s=1) as site:
@@ -158,7 +158,7 @@ def test_a_scrub_runs_the_check_of_a_machine_to_its_end(tmp_path, monkeypatch):
         assert scrub_of(site)["last_ms"] is not None and not list(steps)
 
 
-def test_the_scrubber_learns_of_each_way_in_which_a_node_ends(tmp_path, monkeypatch):
+def test_scrubber_notices_each_way_in_which_a_node_stops(tmp_path, monkeypatch):
     with deployment(tmp_path) as site:
         runtime = site.start("n1", peers=["n1"]).nodes["n1"]._runtime
         loop = runtime.loop

@@ -1,4 +1,4 @@
-"""The scrubber alone: when a scrub is due, what each outcome of a check leads to, and how fast it reads."""
+"""Unit tests for `Scrubber`: when a scrub is due, how it handles each check's outcome, and how fast it reads."""
 
 from collections import deque
 from types import SimpleNamespace
@@ -29,7 +29,7 @@ def failing(error):
 
 
 class Scrubbing:
-    """The node n1 around a scrubber: its clock, its loop, its thread for reading, and the checks."""
+    """A `Scrubber` of node n1, with stubs for its clock, its loop, its reader thread and the checks."""
 
     def __init__(self, path, monkeypatch, last_s=None, interval_s=DAY_S):
         self.path = str(path)
@@ -80,7 +80,7 @@ class Scrubbing:
             done(None)
 
     def at(self, seconds, peers=()):
-        """Have a heartbeat at that time since the start, and return what was checked then."""
+        """Tick at this many seconds after startup, and return what was checked."""
         self.now_s, self.checked = seconds, []
         self.scrubber.tick(peers)
         self.run()
@@ -145,7 +145,7 @@ def test_an_incomplete_scrub_is_not_recorded_and_is_repeated_after_an_hour(node,
 # -- groups ------------------------------------------------------------------------------------------------------------
 
 
-def test_a_damaged_snapshot_is_reported_to_its_replica_and_the_scrub_goes_on(node):
+def test_corrupt_snapshot_is_reported_to_its_replica_and_the_scrub_continues(node):
     node.drivers.update(a=replica(), b=replica(has_snapshot=False), c=replica())
     node.checks["a"] = failing(Corrupt("a flipped bit"))
     assert node.at(STAGGER_S) == ["journal", "a", "c"]
@@ -156,7 +156,7 @@ def test_a_damaged_snapshot_is_reported_to_its_replica_and_the_scrub_goes_on(nod
 
 
 @pytest.mark.parametrize("during", ["journal", "a"])
-def test_a_group_that_is_removed_meanwhile_does_not_spoil_the_scrub(node, during):
+def test_scrub_completes_although_a_group_is_removed_during_it(node, during):
     def removing():
         del node.drivers["a"]
         yield from failing(Corrupt("its pieces are gone")) if during == "a" else ()
@@ -174,7 +174,7 @@ def verdict_of(driver):
 
 
 @pytest.mark.parametrize("has_verdict", [True, False])
-def test_a_scrub_waits_for_the_verdict_on_a_machines_files(node, has_verdict):
+def test_scrub_waits_for_the_check_of_a_state_machines_files(node, has_verdict):
     node.drivers["a"] = replica(verifies_files=True)
     node.at(STAGGER_S)
     assert not node.at(2 * DAY_S)
@@ -185,7 +185,7 @@ def test_a_scrub_waits_for_the_verdict_on_a_machines_files(node, has_verdict):
     assert node.has_recorded() is has_verdict
 
 
-def test_a_removed_group_is_not_awaited_and_its_late_verdict_ends_no_other_check(node):
+def test_scrub_skips_a_removed_group_and_ignores_its_late_check_result(node):
     node.drivers.update(a=replica(verifies_files=True), b=replica(verifies_files=True))
     node.at(STAGGER_S)
     late = verdict_of(node.drivers.pop("a"))
@@ -213,7 +213,7 @@ def test_a_node_that_stops_ends_its_scrub_and_reports_nothing(node, caplog, erro
     assert not caplog.text
 
 
-def test_small_reads_share_a_pause_that_keeps_the_rate(node):
+def test_small_reads_share_one_rate_limiting_pause(node):
     node.checks["journal"] = [16 << 10] * 9
     node.at(STAGGER_S)
     assert [pause * scrubber.BYTES_PER_S for pause in node.pauses] == [64 << 10, 64 << 10, 16 << 10]

@@ -1,4 +1,4 @@
-"""Which state machines may be saved after their program has ended."""
+"""Tests for `is_self_contained`, which decides whether a state machine may be snapshotted at interpreter exit."""
 
 import json
 import os
@@ -35,7 +35,7 @@ def importing(self):
 
 
 @pytest.mark.parametrize("state", [0, "", {"a": [None, [], 1]}, [Row(Decimal(1))]])
-def test_plain_data_in_memory_is_saved(state):
+def test_machine_with_plain_in_memory_data_is_self_contained(state):
     assert is_self_contained(machine(state))
     assert is_self_contained(machine(state, lambda self: [json.dumps(each) for each in self.state]))
 
@@ -43,7 +43,7 @@ def test_plain_data_in_memory_is_saved(state):
 @pytest.mark.parametrize(
     "state", [None, {}, {"items": []}, Row({}), Path("pages"), {"a": [Row(Path("a"))]}, object(), Path("a").read_text]
 )
-def test_a_state_that_may_be_cleared_or_lie_elsewhere_is_not(state):
+def test_machine_whose_state_may_be_cleared_or_external_is_not_self_contained(state):
     assert not is_self_contained(machine(state))
 
 
@@ -57,15 +57,15 @@ def test_a_state_that_may_be_cleared_or_lie_elsewhere_is_not(state):
         importing,
     ],
 )
-def test_nor_is_one_whose_code_may_reach_outside(read):
+def test_machine_whose_code_may_read_external_data_is_not_self_contained(read):
     assert not is_self_contained(machine("pages", read))
 
 
-def test_an_attribute_counts_even_if_the_code_does_not_name_it():
+def test_is_self_contained_checks_attributes_that_the_code_does_not_name():
     assert not is_self_contained(machine(Path("pages"), lambda self: vars(self).copy()))
 
 
-def test_stable_transitions_do_not_make_a_users_machine_a_plugin():
+def test_stable_transitions_does_not_make_a_users_machine_self_contained():
     made = machine(Path("pages"))
     type(made).stable_transitions = True
     assert not is_self_contained(made)

@@ -1,4 +1,4 @@
-"""Services of plugins run beside a node, and none of them can hurt it."""
+"""Plugin services (`serve=`) run alongside a node, and a faulty service cannot disrupt the node."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ PATIENCE_S = 60.0
 
 
 class Log(StateMachine):
-    """Answers each transition with all that it was given."""
+    """Returns all transitions so far as the result of each transition."""
 
     def __init__(self) -> None:
         self.given: list[Any] = []
@@ -58,7 +58,7 @@ class Serves:
 
 
 class Echo:
-    """Proposes each line, and answers with the result; remembers the port, and the end of each task."""
+    """A service that proposes each line and sends back the result.  It records its port and the end of each task."""
 
     def __init__(self) -> None:
         self.port = 0
@@ -131,7 +131,7 @@ def test_a_service_answers_over_tcp_for_its_group_and_ends_with_its_node(tmp_pat
 
 
 @pytest.mark.slow
-def test_a_service_that_ends_is_started_again_later_each_time_and_the_others_go_on(
+def test_failing_service_is_restarted_with_backoff_without_affecting_other_services(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     starts: list[float] = []
@@ -162,7 +162,7 @@ def test_a_service_that_ends_is_started_again_later_each_time_and_the_others_go_
     assert all(each.startswith(f"service fails://x is restarting: {e}") for each, e in zip(said, errors, strict=True))
 
 
-def test_a_task_of_a_service_that_exits_ends_no_other_service(tmp_path: Path) -> None:
+def test_sys_exit_in_a_service_task_stops_no_other_service(tmp_path: Path) -> None:
     echo, exited = Echo(), threading.Event()
 
     async def exits(node: Node, group: str, url: str) -> None:
@@ -182,7 +182,7 @@ def test_a_task_of_a_service_that_exits_ends_no_other_service(tmp_path: Path) ->
 
 
 @pytest.mark.slow
-def test_a_service_that_blocks_its_loop_delays_no_proposal_and_status_says_so(tmp_path: Path) -> None:
+def test_service_that_blocks_its_event_loop_is_reported_and_blocks_no_proposal(tmp_path: Path) -> None:
     blocks, released = threading.Event(), threading.Event()
 
     async def block(node: Node, group: str, url: str) -> None:
@@ -210,7 +210,7 @@ def test_a_service_that_blocks_its_loop_delays_no_proposal_and_status_says_so(tm
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("blocks", [True, False], ids=["blocks its loop", "ignores its cancellation"])
-def test_a_service_that_does_not_end_holds_up_the_stop_of_its_node_for_a_bounded_time(
+def test_node_stop_waits_only_a_bounded_time_for_a_service_that_does_not_end(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, blocks: bool
 ) -> None:
     monkeypatch.setattr(node_module, "_FINISH_S", 0.2)
@@ -236,7 +236,7 @@ def test_a_service_that_does_not_end_holds_up_the_stop_of_its_node_for_a_bounded
     wait_until(lambda: not set(threading.enumerate()) - threads, "its thread ends")
 
 
-def test_the_service_of_the_documentation_works(tmp_path: Path) -> None:
+def test_example_service_in_the_docs_works(tmp_path: Path) -> None:
     text = PLUGIN_GUIDE
     examples = [each.split("```")[0] for each in text.split("```python\n")[1:]]
     plugins = Plugins()
@@ -261,7 +261,7 @@ def test_the_service_of_the_documentation_works(tmp_path: Path) -> None:
         assert client.recv(100) == b"5\n"
 
 
-def test_the_services_of_a_node_that_had_to_wait_for_its_transport_run(tmp_path: Path) -> None:
+def test_services_run_when_start_is_retried_after_a_transport_error(tmp_path: Path) -> None:
     class Late(Serves):
         is_there = False
 
@@ -288,7 +288,7 @@ def test_the_services_of_a_node_that_had_to_wait_for_its_transport_run(tmp_path:
         wait_until(lambda: echo.port, "it listens")
 
 
-def test_without_a_thread_for_its_services_a_node_does_not_start(tmp_path: Path) -> None:
+def test_node_start_fails_if_the_service_thread_cannot_be_started(tmp_path: Path) -> None:
     threads = set(threading.enumerate())
     node = running(tmp_path, "echo://127.0.0.1:0", echo=Echo().serve)
     with no_threads(3) as wanted, pytest.raises(Unavailable, match="no thread could be started"), node:
@@ -348,7 +348,7 @@ def test_a_node_that_fails_ends_its_services(tmp_path: Path) -> None:
         wait_until(lambda: echo.ended == ["service"], "it is cancelled")
 
 
-def test_status_and_log_tell_no_secret_of_a_services_url(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_status_and_log_hide_the_secrets_in_a_service_url(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.DEBUG)
 
     async def fails(node: Node, group: str, url: str) -> None:
@@ -387,7 +387,7 @@ def no_service(node: Node, group: str, url: str) -> None: ...
         (["echo://:hun/ter2@x"], "percent-encode it (@ is %40"),
     ],
 )
-def test_a_url_that_cannot_be_served_is_refused_and_nothing_is_started(tmp_path: Path, urls: Any, text: str) -> None:
+def test_invalid_serve_url_is_refused_before_anything_starts(tmp_path: Path, urls: Any, text: str) -> None:
     plugins = Plugins()
     plugins.register(Serves(echo=serve, other=serve))
     with threads_started() as started, pytest.raises(InvalidArgument) as caught:
@@ -410,7 +410,7 @@ def test_a_url_that_cannot_be_served_is_refused_and_nothing_is_started(tmp_path:
         ([serve], "expected a dict of names and factories"),
     ],
 )
-def test_a_hook_that_gives_no_services_is_one_error_of_its_plugin(given: Any, text: str) -> None:
+def test_invalid_result_of_the_services_hook_affects_only_that_plugin(given: Any, text: str) -> None:
     plugins, broken = Plugins(), Serves()
     broken.services = given
     plugins.register(broken, name="broken")
@@ -421,7 +421,7 @@ def test_a_hook_that_gives_no_services_is_one_error_of_its_plugin(given: Any, te
     assert text in problem
 
 
-def test_a_scheme_of_two_plugins_is_an_error_that_names_both() -> None:
+def test_service_scheme_provided_by_two_plugins_is_an_error_that_names_both() -> None:
     plugins = Plugins()
     plugins.register(Serves(echo=serve), name="red")
     plugins.register(Serves(echo=serve), name="blue")
@@ -460,7 +460,7 @@ def raftplug_services():
 
 @pytest.mark.process
 @pytest.mark.slow
-def test_from_the_command_line_a_node_serves_urls_and_status_shows_them(server: EmbeddedServer, tmp_path: Path) -> None:
+def test_node_command_runs_serve_urls_and_status_shows_them(server: EmbeddedServer, tmp_path: Path) -> None:
     path = installed(tmp_path, "appends", PLUGIN)
     where = ("--redis", server.url, "--group", "g")
     options = ("--id", "n1", "--peers", "n1", "--machine", "kv", "--data-dir", str(tmp_path / "n1"), "--bootstrap")

@@ -1,4 +1,4 @@
-"""Work that does not fit on a disk fails alone, and a full node leaves the lead to the others."""
+"""A snapshot, backup or download that does not fit fails on its own, and a leader with a full disk steps down."""
 
 import asyncio
 import contextlib
@@ -41,7 +41,7 @@ def cluster(root, machine, size, is_quota=False, **settings):
 @pytest.mark.slow
 @pytest.mark.parametrize("is_quota", [False, True], ids=["ENOSPC", "EDQUOT"])
 @pytest.mark.parametrize("machine", [Blob, MeasuredBlob])
-def test_a_backup_that_does_not_fit_says_so_frees_its_space_and_stops_no_write(tmp_path, machine, is_quota):
+def test_backup_that_does_not_fit_fails_frees_its_space_and_blocks_no_write(tmp_path, machine, is_quota):
     with cluster(tmp_path, machine, 12 * MB, is_quota) as (d, disks, leader):
         term = d.nodes[leader].status("a")["term"]
         disks.leave(leader, 10 * MB)
@@ -60,7 +60,7 @@ def test_a_backup_that_does_not_fit_says_so_frees_its_space_and_stops_no_write(t
 
 
 @pytest.mark.slow
-def test_a_state_of_unknown_size_that_has_shrunk_is_saved_where_its_last_snapshot_would_not_fit(tmp_path):
+def test_snapshot_of_a_shrunken_state_succeeds_where_the_previous_one_would_not_fit(tmp_path):
     with cluster(tmp_path, Blob, 12 * MB) as (d, disks, leader):
         d.client().snapshot(leader)
         disks.leave(leader, 4 * MB)
@@ -71,9 +71,7 @@ def test_a_state_of_unknown_size_that_has_shrunk_is_saved_where_its_last_snapsho
 
 @pytest.mark.slow
 @pytest.mark.parametrize("machine", [Blob, MeasuredBlob])
-def test_an_abandoned_snapshot_is_retried_less_and_less_often_and_made_once_the_state_has_shrunk(
-    tmp_path, machine, caplog
-):
+def test_snapshot_that_does_not_fit_is_retried_with_backoff_until_the_state_shrinks(tmp_path, machine, caplog):
     with cluster(tmp_path, machine, 3 * MB) as (d, disks, leader):
         disks.leave(leader, 2 * MB)
         with pytest.raises(Unavailable, match="no room"):
@@ -102,8 +100,8 @@ def test_a_backup_of_keyed_objects_that_does_not_fit_stops_no_replica(tmp_path):
         assert d.client().backup(io.BytesIO())["bytes"] > 7 * MB
 
 
-def test_an_abandoned_stream_is_closed_at_once(tmp_path):
-    """It may hold a temporary file."""
+def test_snapshot_stream_is_closed_immediately_when_it_does_not_fit(tmp_path):
+    """The stream may hold a temporary file."""
     open_streams = []
 
     class Streams(MeasuredBlob):
@@ -128,7 +126,7 @@ def test_an_abandoned_stream_is_closed_at_once(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_download_that_does_not_fit_takes_no_space_and_is_repeated(tmp_path):
+def test_snapshot_download_that_does_not_fit_takes_no_space_and_is_retried(tmp_path):
     with cluster(tmp_path, Blob, 4 * MB, keep_entries=0) as (d, disks, leader):
         late = next(id for id in IDS if id != leader)
         d.cut = {late}
@@ -153,15 +151,15 @@ def test_a_stop_does_not_wait_for_a_snapshot_that_does_not_fit(tmp_path, caplog)
         assert d.clock.monotonic() - began < 1 and "the disk is full" in caplog.text
 
 
-def test_a_leader_whose_disk_is_full_hands_over_without_an_election_timeout(tmp_path):
+def test_leader_with_a_full_disk_transfers_leadership_without_an_election_timeout(tmp_path):
     with cluster(tmp_path, Blob, 0) as (d, disks, leader):
         disks.leave(leader, 0)
         d.client().propose(os.urandom(400_000), 0.2)
         assert "disk_full" in d.codes(leader)
 
 
-def test_quiesced_voters_replace_a_full_leader_whose_hand_over_was_lost(tmp_path, monkeypatch):
-    """They hear its node, so they would wait for ever."""
+def test_quiesced_voters_replace_a_leader_with_a_full_disk_whose_transfer_was_lost(tmp_path, monkeypatch):
+    """The voters still hear the leader's node, so they would otherwise wait forever."""
     with cluster(tmp_path, Blob, 0) as (d, disks, leader):
         d.until(lambda: all(node.status("a")["quiesced"] for node in d.nodes.values()))
         monkeypatch.setattr(full_disk, "heard", lambda *_: [])
@@ -176,7 +174,7 @@ def test_quiesced_voters_replace_a_full_leader_whose_hand_over_was_lost(tmp_path
 
 
 @pytest.mark.slow
-def test_a_joining_node_without_room_for_the_snapshot_is_shown_and_names_the_cause(tmp_path):
+def test_status_shows_download_no_room_for_a_joining_node_without_space_for_the_snapshot(tmp_path):
     settings = Settings(keep_entries=0)
     with SmallDisks(tmp_path) as disks, Deployment(tmp_path, {"a": Blob}, peers=["n1"], settings=settings) as d:
         d.start("n1").client().propose(["size", 4 * MB], 20)

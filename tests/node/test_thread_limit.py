@@ -1,4 +1,4 @@
-"""When a process can start no more threads, nothing ends, nothing is lost, and all is well once it can again."""
+"""Nodes and clients keep running and lose nothing while no thread can be started, and recover afterwards."""
 
 from __future__ import annotations
 
@@ -70,7 +70,9 @@ def own_threads() -> set[threading.Thread]:
 # -- the loop ----------------------------------------------------------------------------------------------------------
 
 
-def test_a_loop_that_is_held_up_goes_on_although_no_thread_can_be_started(caplog: pytest.LogCaptureFixture) -> None:
+def test_loop_keeps_running_during_a_blocked_job_although_no_thread_can_be_started(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     loop, release, began = Loop(), threading.Event(), threading.Event()
     ended: list[Any] = []
     loop.thread.start()
@@ -89,7 +91,7 @@ def test_a_loop_that_is_held_up_goes_on_although_no_thread_can_be_started(caplog
         assert loop.thread.join_jobs(PATIENCE_S)
         loop.more_turns(3)
         assert ended == [None]
-        # The first thread looks after the second one now.
+        # The first thread is now the watchdog of the second.
         release.clear()
         began.clear()
         loop.jobs.append((job, ended.append))
@@ -102,13 +104,13 @@ def test_a_loop_that_is_held_up_goes_on_although_no_thread_can_be_started(caplog
     assert any("no thread could be started" in record.message for record in caplog.records)
 
 
-def test_a_loop_without_a_watch_gets_one_as_soon_as_a_thread_can_be_started(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_loop_gets_a_new_watchdog_thread_as_soon_as_one_can_be_started(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftplug._util.threads.RETRY_S", 0.01)
     loop, release, began = Loop(), threading.Event(), [threading.Event(), threading.Event()]
     loop.each_turn = loop.thread.begin_turn
     loop.thread.start()
     loop.more_turns(3)
-    with no_threads():  # The job outlasts the wait below: its thread would become the watch.
+    with no_threads():  # The job outlasts the wait below, or else its thread would become the watchdog.
         loop.jobs.append((lambda: (began[0].set(), assert_(release.wait(2 * PATIENCE_S))), lambda error: None))
         assert began[0].wait(PATIENCE_S)
         loop.more_turns(20)
@@ -133,7 +135,7 @@ def test_a_loop_that_cannot_start_leaves_no_thread(most: int) -> None:
     assert not ends
 
 
-def test_a_worker_without_a_thread_keeps_its_jobs_in_order_until_it_has_one(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_worker_queues_jobs_in_order_until_its_thread_can_be_started(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftplug._util.threads.RETRY_S", 0.01)
     worker, seen = Worker("test"), []
     with no_threads():
@@ -154,18 +156,18 @@ def test_a_worker_without_a_thread_keeps_its_jobs_in_order_until_it_has_one(monk
 # -- a node, a client --------------------------------------------------------------------------------------------------
 
 
-def test_a_node_or_client_that_cannot_start_its_threads_says_so_and_can_be_started_later(
+def test_node_or_client_without_threads_raises_unavailable_and_can_be_started_later(
     valkey_server: EmbeddedServer, tmp_path: Path
 ) -> None:
     url, before = valkey_server.url, own_threads()
-    for most in range(4):  # Two connect, one stores, one has the loop, one looks after it.
+    for most in range(4):  # Two connection threads, one for storage, the loop, and its watchdog.
         node = founded(url, tmp_path / "n1")
         with no_threads(most) as wanted, pytest.raises(errors.Unavailable, match="no thread could be started"):
             node.start()
         assert len(wanted) > most
         wait_until(lambda: own_threads() <= before, f"none of {wanted} is left")
         assert not (tmp_path / "n1").exists()
-    for most in range(3):  # Two connect, one has the loop.
+    for most in range(3):  # Two connection threads and the loop.
         with no_threads(most), pytest.raises(errors.Unavailable, match="no thread could be started"):
             raftplug.Client(url).info()
         wait_until(lambda: own_threads() <= before, "no thread is left")
@@ -177,7 +179,7 @@ def test_a_node_or_client_that_cannot_start_its_threads_says_so_and_can_be_start
 
 
 @pytest.mark.slow
-def test_connections_are_made_again_as_soon_as_a_thread_can_be_started(
+def test_node_and_client_reconnect_once_threads_can_be_started_again(
     valkey_server: EmbeddedServer, node: raftplug.Node, caplog: pytest.LogCaptureFixture
 ) -> None:
     with raftplug.Client(valkey_server.url) as client:
@@ -202,13 +204,15 @@ def test_a_slow_machine_stays_in_the_loop_until_there_is_a_thread_for_it(node: r
         assert "raftplug-apply-n1-default" in wanted and node.status()["apply"] == "loop"
         node.propose("wait", timeout=PATIENCE_S).result()
         assert node.failure is None
-    time.sleep(1.1)  # It is not tried at each transition.
+    time.sleep(1.1)  # Starting the thread is not retried at every transition.
     node.propose("compute", timeout=PATIENCE_S).result()
     wait_until(lambda: node.status()["apply"] == "thread", "it has a thread")
 
 
 @pytest.mark.slow
-def test_callbacks_and_observers_are_told_later_and_in_order(valkey_server: EmbeddedServer, tmp_path: Path) -> None:
+def test_callbacks_and_observers_run_in_order_once_threads_can_be_started_again(
+    valkey_server: EmbeddedServer, tmp_path: Path
+) -> None:
     seen: list[Any] = []
     called: list[int] = []
 
@@ -242,7 +246,9 @@ def test_callbacks_and_observers_are_told_later_and_in_order(valkey_server: Embe
 
 @pytest.mark.slow
 @pytest.mark.parametrize("who", ["main", "machine"])
-def test_stop_ends_although_no_thread_can_be_started(valkey_server: EmbeddedServer, tmp_path: Path, who: str) -> None:
+def test_stop_completes_although_no_thread_can_be_started(
+    valkey_server: EmbeddedServer, tmp_path: Path, who: str
+) -> None:
     machine = Counter()
     node = founded(valkey_server.url, tmp_path / "n1", state_machine=machine).start()
     machine.node = node
@@ -263,7 +269,7 @@ def test_stop_ends_although_no_thread_can_be_started(valkey_server: EmbeddedServ
 
 
 def meet_a_real_limit(url: str, base: str) -> None:
-    """Each thread wants a stack for which there is no address space left: the kernel refuses it."""
+    """Each new thread needs a stack larger than the remaining address space, so the kernel refuses it."""
     logging.disable(logging.CRITICAL)
     machine = Counter()
     node = founded(url, f"{base}/n1", state_machine=machine).start()

@@ -1,4 +1,4 @@
-"""The loop of a node goes on while a job of its own takes long, in one thread at a time."""
+"""Tests for `LoopThread` and `Worker`: a node's loop keeps running during a slow job, in one thread at a time."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from raftplug._util.threads import Worker
 from support.threads import PATIENCE_S, Loop, assert_
 
 
-def test_a_job_that_is_quick_is_done_within_the_turn() -> None:
+def test_quick_job_runs_in_the_loop_thread() -> None:
     loop, seen = Loop(patience_s=PATIENCE_S), []
     loop.jobs.append((lambda: seen.append(threading.current_thread()), lambda error: seen.append(error)))
     loop.thread.start()
@@ -19,7 +19,7 @@ def test_a_job_that_is_quick_is_done_within_the_turn() -> None:
     assert loop.thread.join(PATIENCE_S)
 
 
-def test_the_loop_goes_on_while_a_job_takes_long_and_its_result_comes_back_in_the_loop() -> None:
+def test_loop_keeps_running_during_a_slow_job_and_then_receives_its_result() -> None:
     loop, release, began = Loop(), threading.Event(), threading.Event()
     ended: list[Any] = []
 
@@ -43,7 +43,7 @@ def test_the_loop_goes_on_while_a_job_takes_long_and_its_result_comes_back_in_th
     assert loop.thread.join(PATIENCE_S)
 
 
-def test_the_loop_ends_once_whichever_thread_has_it() -> None:
+def test_end_callback_runs_once_although_the_loop_changed_threads() -> None:
     ends: list[Any] = []
     loop, release = Loop(ends.append), threading.Event()
     loop.jobs += [(lambda: assert_(release.wait(PATIENCE_S)), lambda error: None)] * 3
@@ -57,7 +57,7 @@ def test_the_loop_ends_once_whichever_thread_has_it() -> None:
     assert ends == [None]
 
 
-def test_an_error_of_the_loop_is_what_it_ends_with() -> None:
+def test_error_in_the_loop_is_passed_to_the_end_callback() -> None:
     ends: list[Any] = []
     loop = Loop(ends.append)
 
@@ -82,7 +82,7 @@ def test_a_worker_runs_its_jobs_in_order_and_stops_in_bounded_time() -> None:
     assert stuck.stop(PATIENCE_S)
 
 
-def test_a_job_that_fails_tells_its_own_error_and_the_next_one_is_run() -> None:
+def test_worker_reports_a_failed_job_and_runs_the_next_one() -> None:
     worker, ends = Worker("test"), []
 
     def fail() -> None:

@@ -1,4 +1,4 @@
-"""What happens in a node is told to observers, and none of them can hurt it."""
+"""Tests for `Events`, `Subscription` and `Node.subscribe`: observers get a node's events and cannot disrupt it."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def event(number: int) -> Event:
     return Event("peer", None, "n1", {"number": number})
 
 
-def test_events_come_in_order_and_end_with_the_subscription() -> None:
+def test_subscription_yields_events_in_order_and_ignores_those_after_close() -> None:
     subscription = Subscription("n1")
     for number in range(3):
         subscription.put(event(number))
@@ -52,7 +52,7 @@ def test_events_come_in_order_and_end_with_the_subscription() -> None:
     assert [each.details["number"] for each in subscription] == [0, 1, 2]
 
 
-def test_a_slow_observer_loses_the_oldest_and_is_told_how_many() -> None:
+def test_full_subscription_drops_the_oldest_events_and_reports_their_count() -> None:
     subscription = Subscription("n1", most=2)
     for number in range(5):
         subscription.put(event(number))
@@ -62,11 +62,11 @@ def test_a_slow_observer_loses_the_oldest_and_is_told_how_many() -> None:
     assert [each.details["number"] for each in rest] == [3, 4]
 
 
-def test_who_waits_for_nothing_is_told_in_time() -> None:
+def test_subscription_get_returns_none_after_its_timeout() -> None:
     assert Subscription("n1").get(0.01) is None
 
 
-def test_what_was_lost_is_told_once() -> None:
+def test_full_subscription_reports_lost_events_only_once() -> None:
     subscription = Subscription("n1", most=2)
     for number in range(5):
         subscription.put(event(number))
@@ -74,7 +74,7 @@ def test_what_was_lost_is_told_once() -> None:
     assert [each.kind if each is not None else None for each in taken] == [LOST, "peer", "peer", None]
 
 
-def test_who_waits_for_events_is_told_of_the_end() -> None:
+def test_closing_a_subscription_unblocks_get() -> None:
     subscription, ended = Subscription("n1"), threading.Event()
 
     def wait() -> None:
@@ -87,12 +87,12 @@ def test_who_waits_for_events_is_told_of_the_end() -> None:
     assert ended.wait(30.0)
 
 
-def test_an_unknown_kind_is_refused() -> None:
+def test_subscription_rejects_an_unknown_event_kind() -> None:
     with pytest.raises(InvalidArgument, match="unknown event 'leader'"):
         Subscription("n1", ("leader",))
 
 
-def test_an_observer_that_raises_sees_the_next_event(caplog: pytest.LogCaptureFixture) -> None:
+def test_callback_that_raises_is_logged_once_and_still_gets_the_next_event(caplog: pytest.LogCaptureFixture) -> None:
     events = Events("n1", Plugins())
     seen: list[int] = []
 
@@ -119,7 +119,7 @@ class Hooked:
         self.observe(peer)
 
 
-def test_a_hook_that_hangs_or_raises_keeps_nobody_waiting_nor_another_plugin() -> None:
+def test_hook_that_hangs_or_raises_blocks_neither_the_publisher_nor_other_plugins() -> None:
     hangs, seen, threads = threading.Event(), [], set()
 
     def observe(peer: Any) -> None:
@@ -140,7 +140,7 @@ def test_a_hook_that_hangs_or_raises_keeps_nobody_waiting_nor_another_plugin() -
     hangs.set()
 
 
-def test_a_closed_subscription_is_gone_and_costs_no_transition_anything() -> None:
+def test_closed_subscription_is_removed_and_transitions_are_no_longer_watched() -> None:
     events = Events("n1", Plugins())
     for _ in range(100):
         with events.subscribe(("transition_state",), None):
@@ -150,7 +150,7 @@ def test_a_closed_subscription_is_gone_and_costs_no_transition_anything() -> Non
     assert len(events._subscriptions) == 1
 
 
-def test_the_end_of_a_node_is_the_end_of_every_observer() -> None:
+def test_events_close_ends_all_subscriptions_and_observer_threads() -> None:
     plugins = Plugins()
     plugins.register(Hooked(lambda peer: None), name="plugin")
     events = Events("n1", plugins)
@@ -161,7 +161,7 @@ def test_the_end_of_a_node_is_the_end_of_every_observer() -> None:
     assert len(events._threads) == 2 and not any(thread.is_alive() for thread in events._threads)
 
 
-def test_whoever_subscribes_after_the_end_waits_for_nothing() -> None:
+def test_subscription_made_after_events_close_is_closed_and_empty() -> None:
     events = Events("n1", Plugins())
     events.close(1.0)
     assert events.subscribe((), None).is_closed()
@@ -172,7 +172,7 @@ def test_whoever_subscribes_after_the_end_waits_for_nothing() -> None:
     assert called == []
 
 
-def test_what_cannot_be_called_is_refused() -> None:
+def test_subscribe_rejects_an_async_or_uncallable_callback() -> None:
     async def wait(event: Any) -> None:
         pass
 
@@ -182,7 +182,7 @@ def test_what_cannot_be_called_is_refused() -> None:
         Events("n1", Plugins()).subscribe((), "print")  # type: ignore[arg-type]
 
 
-def test_events_can_be_awaited_in_any_loop_while_another_thread_tells_them() -> None:
+def test_async_iteration_receives_all_events_published_by_another_thread() -> None:
     events = Events("n1", Plugins())
     subscription = events.subscribe(("peer",), None)
 
@@ -200,7 +200,7 @@ def test_events_can_be_awaited_in_any_loop_while_another_thread_tells_them() -> 
     teller.join()
 
 
-def test_a_waiting_reader_is_woken_by_an_event_and_by_the_end() -> None:
+def test_iterating_thread_receives_all_events_and_ends_when_the_subscription_closes() -> None:
     subscription, seen = Subscription("n1"), []
     reader = threading.Thread(target=lambda: seen.extend(subscription))
     reader.start()
@@ -212,13 +212,13 @@ def test_a_waiting_reader_is_woken_by_an_event_and_by_the_end() -> None:
     assert [each.details["number"] for each in seen] == list(range(50))
 
 
-def test_every_kind_of_event_is_a_hook() -> None:
+def test_every_event_kind_has_a_hook() -> None:
     from raftplug import hooks
 
     assert {f"raftplug_{kind}" for kind in KINDS} <= set(vars(hooks))
 
 
-def test_a_node_tells_of_its_leader_and_of_each_transition(node: Node) -> None:
+def test_transition_state_events_report_queued_committed_and_applied_in_order(node: Node) -> None:
     with node.subscribe("transition_state") as states:
         assert node.propose({"a": 1}).result(timeout=10) == {"a": 1}
         seen = []
@@ -229,7 +229,9 @@ def test_a_node_tells_of_its_leader_and_of_each_transition(node: Node) -> None:
     assert seen == ["Queued", "Committed", "Applied"]
 
 
-def test_a_plugin_observes_what_a_subscription_does(valkey_server: EmbeddedServer, tmp_path: Path) -> None:
+def test_leader_changed_reaches_both_plugin_hooks_and_subscription_callbacks(
+    valkey_server: EmbeddedServer, tmp_path: Path
+) -> None:
     led = threading.Event()
 
     class Observer:
@@ -258,7 +260,7 @@ def test_a_plugin_observes_what_a_subscription_does(valkey_server: EmbeddedServe
 
 
 @pytest.mark.slow
-def test_processes_tell_in_a_line_who_leads_who_is_a_member_and_who_is_silent(cluster: Cluster) -> None:
+def test_node_processes_log_changes_of_leader_membership_and_peer_reachability(cluster: Cluster) -> None:
     cluster.start(*PEERS, bootstrap=True)
     cluster.propose({"op": "put", "key": "a", "value": 1})
     leader = cluster.leader()
@@ -274,10 +276,10 @@ def test_processes_tell_in_a_line_who_leads_who_is_a_member_and_who_is_silent(cl
 
 
 @pytest.mark.slow
-def test_snapshots_members_divergence_and_slowness_are_told_over_a_real_server(
+def test_nodes_publish_snapshot_configuration_divergence_and_slow_apply_events(
     valkey_server: EmbeddedServer, tmp_path: Path
 ) -> None:
-    """n3's machine is wrong once, and slow; n2 is away for so long that it needs a snapshot."""
+    """n3's state machine is slow once and wrong once; n2 is down for so long that it needs a snapshot."""
 
     class Total(StateMachine):
         def __init__(self, wrong: bool = False) -> None:
@@ -334,7 +336,7 @@ def test_snapshots_members_divergence_and_slowness_are_told_over_a_real_server(
         client.wait_for_voter("n2", 30)
         client.propose("slow", 30)
         wait_until(lambda: [each["took_ms"] >= 50 for each in seen("n3", "slow_apply")] == [True], "n3 is slow")
-        client.transfer_leadership("n1", 30)  # The leader's state is the one that is sealed.
+        client.transfer_leadership("n1", 30)  # The leader's state is the reference for the digest check.
         client.propose("wrong", 30)
         for transition in ["right"] * 40:
             client.propose(transition, 30)
@@ -348,7 +350,7 @@ def test_snapshots_members_divergence_and_slowness_are_told_over_a_real_server(
 
 
 @pytest.mark.slow
-def test_whoever_watches_a_node_sees_leadership_move_and_a_peer_fall_silent(
+def test_survivors_publish_leader_changed_and_peer_events_when_the_leader_stops(
     valkey_server: EmbeddedServer, tmp_path: Path
 ) -> None:
     def node(name: str) -> Node:

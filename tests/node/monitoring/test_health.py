@@ -1,4 +1,4 @@
-"""States that need a person become problems, with a fitting remedy and an alert, and end with their cause."""
+"""Conditions that need an operator are reported as problems, with a remedy and an alert, until their cause ends."""
 
 import errno
 import io
@@ -44,7 +44,9 @@ def alone(tmp_path, **more):
 @pytest.mark.parametrize(
     ("free", "total", "is_low"), [(GIB, 100 * GIB, True), (GIB, 5 * GIB, False), (50 * GIB, 1000 * GIB, False)]
 )
-def test_a_disk_is_nearly_full_below_the_setting_and_a_tenth(tmp_path, monkeypatch, free, total, is_low):
+def test_disk_nearly_full_needs_free_space_below_both_the_setting_and_ten_percent(
+    tmp_path, monkeypatch, free, total, is_low
+):
     sizes = [free, total]
     monkeypatch.setattr(os, "statvfs", lambda path: os.statvfs_result((1, 1, sizes[1], 0, sizes[0], 0, 0, 0, 0, 255)))
     with Deployment(tmp_path, peers=["n1"]) as cluster:
@@ -57,7 +59,7 @@ def test_a_disk_is_nearly_full_below_the_setting_and_a_tenth(tmp_path, monkeypat
 
 
 @pytest.mark.parametrize(("free", "total", "is_low"), [(99, 1000, True), (100, 1000, False), (10**6, 10**9, False)])
-def test_a_disk_is_also_nearly_full_when_it_lacks_inodes(tmp_path, monkeypatch, free, total, is_low):
+def test_disk_with_few_free_inodes_is_reported(tmp_path, monkeypatch, free, total, is_low):
     monkeypatch.setattr(os, "statvfs", lambda path: os.statvfs_result((1, 1, GIB, GIB, GIB, total, 0, free, 0, 255)))
     with Deployment(tmp_path, peers=["n1"]) as cluster:
         cluster.start("n1").sleep(3)
@@ -65,7 +67,7 @@ def test_a_disk_is_also_nearly_full_when_it_lacks_inodes(tmp_path, monkeypatch, 
 
 
 @pytest.mark.parametrize("is_idle", [False, True])
-def test_a_stuck_disk_is_reported_until_it_answers(tmp_path, monkeypatch, is_idle):
+def test_disk_stuck_is_reported_until_the_disk_responds(tmp_path, monkeypatch, is_idle):
     with Deployment(tmp_path, peers=["n1"]) as cluster:
         cluster.start("n1").client().propose(1)
         owner, name = (os, "statvfs") if is_idle else (type(cluster.nodes["n1"]._storage), "commit")
@@ -82,13 +84,13 @@ def test_a_stuck_disk_is_reported_until_it_answers(tmp_path, monkeypatch, is_idl
 
 
 @pytest.mark.slow
-def test_the_time_of_a_backup_survives_restarts_and_lost_volumes(tmp_path):
+def test_last_backup_time_survives_restarts_and_lost_volumes(tmp_path):
     with Deployment(tmp_path, settings=Settings(max_backup_age_ms=15_000)) as cluster:
         cluster.start().client().propose(1)
         assert cluster.codes("n1") == set()
         cluster.sleep(16)
         assert all(cluster.codes(id) == {"backup_old"} for id in IDS)
-        with Archive(io.BytesIO()) as archive:  # It may fail yet.
+        with Archive(io.BytesIO()) as archive:  # Not recorded, because writing the archive may still fail.
             cluster.client().backup(archive)
         cluster.client().backup(io.BytesIO(), record=False)
         assert cluster.client().status()["backup_ms"] is None
@@ -104,7 +106,7 @@ def test_the_time_of_a_backup_survives_restarts_and_lost_volumes(tmp_path):
         assert all("backup_old" in cluster.codes(id) for id in IDS)
 
 
-def test_without_the_setting_a_backup_writes_nothing_and_none_is_expected(tmp_path):
+def test_backup_is_neither_recorded_nor_expected_without_max_backup_age_ms(tmp_path):
     with Deployment(tmp_path, peers=["n1"]) as cluster:
         cluster.start("n1").client().propose(1)
         cluster.sleep(1)
@@ -114,8 +116,8 @@ def test_without_the_setting_a_backup_writes_nothing_and_none_is_expected(tmp_pa
         assert cluster.nodes["n1"].status()["last"] == last and cluster.codes("n1") == set()
 
 
-def test_a_chain_expires_with_its_first_certificate_and_authorities_with_their_last(tmp_path):
-    soon, late = certificate(tmp_path / "soon", 2), certificate(tmp_path / "late", 36_500)  # Both forms of a date.
+def test_chain_expires_with_its_earliest_certificate_and_a_ca_bundle_with_its_latest(tmp_path):
+    soon, late = certificate(tmp_path / "soon", 2), certificate(tmp_path / "late", 36_500)  # X.509's two date formats.
     both = tmp_path / "both"
     damaged = "-----BEGIN CERTIFICATE-----\nMIIB\n-----END CERTIFICATE-----\n"
     both.write_text((tmp_path / "late").read_text() + damaged + (tmp_path / "soon").read_text())
@@ -124,7 +126,7 @@ def test_a_chain_expires_with_its_first_certificate_and_authorities_with_their_l
 
 @pytest.mark.slow
 @pytest.mark.parametrize("user", ["raftplug_http", "raftplug_tcp"])
-def test_an_expiring_certificate_and_a_failed_reload_last_until_a_good_reload(tmp_path, user):
+def test_certificate_expiring_and_reload_failed_last_until_a_successful_reload(tmp_path, user):
     pytest.importorskip(user)
     file, [port] = tmp_path / "tls.pem", free_ports(1)
     expires = certificate(file, 2)
@@ -144,7 +146,7 @@ def test_an_expiring_certificate_and_a_failed_reload_last_until_a_good_reload(tm
 
 
 @pytest.mark.slow
-def test_a_service_that_accepts_no_connections_is_a_problem(tmp_path, monkeypatch):
+def test_service_that_cannot_bind_or_accept_is_reported_as_a_problem(tmp_path, monkeypatch):
     pytest.importorskip("raftplug_http")
 
     def exhausted(self):
@@ -162,7 +164,7 @@ def test_a_service_that_accepts_no_connections_is_a_problem(tmp_path, monkeypatc
 
 
 @pytest.mark.parametrize("transport", ["tcp", "memory", None])
-def test_no_remedy_names_redis_on_another_transport_or_replace_with_auto_join(transport):
+def test_remedies_suggest_neither_redis_on_other_transports_nor_replace_with_auto_join(transport):
     usual = [Problem(code, "") for code in CODES if not code.startswith("redis_")]
     remedies = [each.remedy for each in fitted(usual, {"transport": transport, "auto_join": True})]
     remedies = [each.partition("If its host is lost")[0] for each in remedies]  # Only the operator removes an id.
@@ -180,21 +182,21 @@ def test_no_remedy_names_redis_on_another_transport_or_replace_with_auto_join(tr
         ({"peers": [[2, 9, False]], "transport": "tcp"}, "advertise"),
     ],
 )
-def test_the_remedy_for_a_silent_node_follows_the_nodes_that_answer(row, advice):
+def test_remedy_for_an_unresponsive_node_depends_on_what_the_other_nodes_report(row, advice):
     silent = merge_status("g", {id: {"voters": [1, 2, 3], **row} for id in (1, 3)}, {2})["nodes"][1]
     assert advice in problems_in(silent)[0].remedy
 
 
 @pytest.mark.parametrize("voters", [[1, 2, 3], [1, 2]], ids=["quorum", "no quorum"])
 @pytest.mark.parametrize("auto_join", [False, True])
-def test_the_remedy_for_a_node_that_seems_down_first_covers_a_node_that_is_cut_off(auto_join, voters):
+def test_node_down_remedy_first_covers_a_partitioned_node(auto_join, voters):
     row = {"voters": voters, "peers": [[2, 9, True]], "auto_join": auto_join}
     (problem,) = problems_in(merge_status("g", dict.fromkeys((1, 3), row), {2})["nodes"][1])
     assert problem.code == "node_down"
     assert re.match(r"If it still runs, it is cut off: .*`raftplug doctor`.* Otherwise restart it", problem.remedy)
 
 
-def test_every_code_has_exactly_one_alert():
+def test_every_problem_code_matches_exactly_one_alert_rule():
     text = (Path(__file__).parents[3] / "deploy" / "alerts.yaml").read_text()
     selectors = re.findall(r"raftplug_problem\{(.*?)\}", re.sub(r"unless .*", "", text), re.DOTALL)
     matchers = [re.findall(r'code(=~|!~|=)"(.*?)"', each) for each in selectors]

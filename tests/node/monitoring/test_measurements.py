@@ -1,4 +1,4 @@
-"""A node measures its own work, and the status of the group has what each node measured."""
+"""Tests for a node's metrics (`Durations`, `CommitLatency`) and their place in the group's status."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ class Sum(StateMachine):
         return self.value
 
 
-def test_durations_are_counted_by_powers_of_two() -> None:
+def test_durations_are_counted_in_power_of_two_buckets() -> None:
     durations = Durations()
     took = [0, 1, 2, 3, 4, 1023, 1024, 1 << 40]
     for us in took:
@@ -45,7 +45,7 @@ def test_the_total_duration_saturates_instead_of_overflowing(core):
     assert durations.total_us == (1 << 63) - 1
 
 
-def test_commit_latency_is_of_entries_that_were_committed_in_their_term() -> None:
+def test_commit_latency_counts_only_entries_committed_in_their_own_term() -> None:
     generator = random.Random(5)
     latency, expected = CommitLatency(), 0
     now, term, last, commit = 0, 1, 0, 0
@@ -66,7 +66,7 @@ def test_commit_latency_is_of_entries_that_were_committed_in_their_term() -> Non
 
 
 @pytest.mark.slow
-def test_the_status_of_a_group_has_the_measurements_of_each_node() -> None:
+def test_group_status_includes_the_metrics_of_each_node() -> None:
     with ThreeNodes(Sum) as three:
         for _ in range(20):
             three.client.propose(1)

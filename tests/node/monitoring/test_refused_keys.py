@@ -1,11 +1,11 @@
-"""The notes of a node that refuses its peers' cluster key."""
+"""Tests for `RefusedKeys`, which notifies peers that this node refuses their cluster key."""
 
 from types import SimpleNamespace
 
 from raftplug.node.monitoring.refused_keys import RefusedKeys
 
 
-def test_the_order_of_the_notes_does_not_depend_on_the_order_of_a_set():
+def test_refused_keys_notifies_peers_in_an_order_independent_of_the_input_order():
     told = []
     refusals = SimpleNamespace(refuses_key=lambda now: True)
     keys = RefusedKeys(refusals, lambda id, note: told.append(id), timeout_us=500_000)

@@ -36,7 +36,7 @@ def roles(cluster):
 
 
 @pytest.mark.slow
-def test_requests_of_every_origin_are_counted_once_where_they_enter():
+def test_node_and_client_requests_are_counted_once_on_the_node_that_receives_them():
     with VirtualCluster(Picky) as cluster:
         leader, follower, other = roles(cluster)
         client = cluster.client
@@ -65,7 +65,7 @@ def test_requests_of_every_origin_are_counted_once_where_they_enter():
         }
 
 
-def test_a_batch_counts_as_its_requests_and_a_probe_as_none():
+def test_counted_as_sets_the_weight_of_a_request_and_probes_are_not_counted():
     with VirtualCluster(Picky) as cluster:
         for node in roles(cluster)[:2]:
             node.read(nothing)
@@ -79,13 +79,13 @@ def test_a_batch_counts_as_its_requests_and_a_probe_as_none():
 
 
 @pytest.mark.parametrize("requests", [-1, 1 << 70, 1.5, "2", None])
-def test_an_invalid_weight_is_refused_before_it_reaches_a_node(requests):
+def test_counted_as_rejects_an_invalid_weight(requests):
     with pytest.raises(InvalidArgument), counted_as(requests):
         pass
 
 
 @pytest.mark.slow
-def test_requests_without_a_quorum_are_errors():
+def test_requests_without_a_quorum_are_counted_by_error_kind():
     with VirtualCluster(Picky, settings=Settings(max_pending=4)) as cluster:
         leader, *followers = roles(cluster)
         leader.propose(1).result()
@@ -107,19 +107,19 @@ def test_requests_without_a_quorum_are_errors():
 
 
 def all_origins_and_errors():
-    logging.disable()  # The machine's exceptions.
-    test_requests_of_every_origin_are_counted_once_where_they_enter()
-    test_a_batch_counts_as_its_requests_and_a_probe_as_none()
-    test_requests_without_a_quorum_are_errors()
+    logging.disable()  # Hide the state machine's exceptions.
+    test_node_and_client_requests_are_counted_once_on_the_node_that_receives_them()
+    test_counted_as_sets_the_weight_of_a_request_and_probes_are_not_counted()
+    test_requests_without_a_quorum_are_counted_by_error_kind()
 
 
 @pytest.mark.slow
 @pytest.mark.process
-def test_both_cores_count_alike(core):
+def test_both_cores_count_requests_and_errors_identically(core):
     story(core, all_origins_and_errors)
 
 
-def test_latency_is_the_time_from_start_to_end(core):
+def test_meter_records_the_weighted_latency_from_start_to_completion_of_a_future(core):
     now = 1000
     meter, futures = core.Meter(lambda: now), [core.Future() for _ in range(4)]
     for future, since in zip(futures, (900, 900, 0, 0), strict=True):

@@ -63,7 +63,7 @@ def test_three_nodes_with_a_one_way_link_survive_no_failure(tmp_path, direction,
 
 
 @pytest.mark.slow
-def test_a_voter_that_answers_heartbeats_but_gets_no_entries_is_not_counted(tmp_path):
+def test_voter_that_answers_heartbeats_but_gets_no_entries_is_not_counted_as_up(tmp_path):
     with Deployment(tmp_path) as cluster:
         client = cluster.start().client()
         _, follower = settle(cluster, client)
@@ -80,7 +80,7 @@ def test_a_voter_that_answers_heartbeats_but_gets_no_entries_is_not_counted(tmp_
 
 @pytest.mark.slow
 @pytest.mark.parametrize("code", ["disk_full", "disk_stuck"])
-def test_a_voter_whose_disk_takes_no_writes_is_not_counted(tmp_path, monkeypatch, code):
+def test_voter_with_a_full_or_stuck_disk_is_not_counted_as_up(tmp_path, monkeypatch, code):
     with Deployment(tmp_path) as cluster:
         client = cluster.start().client()
         _, follower = settle(cluster, client)
@@ -105,7 +105,7 @@ def test_a_voter_whose_disk_takes_no_writes_is_not_counted(tmp_path, monkeypatch
 
 
 @pytest.mark.slow
-def test_a_node_that_refuses_its_peers_key_says_so_through_them(tmp_path):
+def test_node_that_refuses_its_peers_key_is_reported_through_those_peers(tmp_path):
     with Deployment(tmp_path, key=OLD) as cluster, Client(cluster.url, "a", key=f"{OLD},{NEW}") as before:
         leader, follower = settle(cluster.start(), before)
         for keys in (f"{OLD},{NEW}", f"{NEW},{OLD}"):
@@ -138,13 +138,13 @@ def test_a_node_that_refuses_its_peers_key_says_so_through_them(tmp_path):
         ("abd", "abc", "", {"c": "not_acknowledging"}, 0),
     ],
 )
-def test_the_worst_choice_of_failures_counts(voters, outgoing, witnesses, troubles, expected):
+def test_failures_survived_assumes_the_worst_combination_of_failures(voters, outgoing, witnesses, troubles, expected):
     codes = {id: [code] for id, code in troubles.items()}
     assert failures_survived(list(voters), list(outgoing), list(witnesses), (), codes, {}) == expected
 
 
 def answers():
-    """Return the answers of three healthy nodes of release 0.5.0."""
+    """Return the statuses of three healthy nodes of release 0.5.0."""
     rows = {id: {"id": id, "role": "follower", "leader": "n1", "term": 1, "voters": list(IDS)} for id in IDS}
     rows["n1"]["role"] = "leader"
     return rows
@@ -159,14 +159,14 @@ def answers():
         ("n3", {"key_refused_by": ["n2"]}),
     ],
 )
-def test_a_leader_of_an_earlier_release_is_judged_from_the_answers(id, fields):
+def test_merge_status_derives_survives_from_node_statuses_under_an_older_leader(id, fields):
     rows = answers()
     assert merge_status("g", rows, set())["survives"] == 1
     rows[id].update(fields)
     assert merge_status("g", rows, set())["survives"] == 0
 
 
-def test_voters_with_full_disks_still_count_as_a_running_cluster():
+def test_has_quorum_counts_voters_with_full_disks_although_the_headline_does_not():
     """`members recover` refuses while the old cluster runs: it resumes as soon as there is space."""
     rows = answers()
     for id in ("n2", "n3"):

@@ -33,14 +33,14 @@ def test_leaders_are_spread_after_a_rolling_restart(d, end):
 
 
 @pytest.mark.slow
-def test_a_reluctant_node_asks_for_no_group(d):
+def test_node_with_lead_reluctance_leads_no_group_after_a_restart(d):
     d.restart("n3", settings=Settings(lead_reluctance=1))
     d.sleep(6)
     assert not led(d)["n3"]
 
 
 @pytest.mark.slow
-def test_leaders_stay_where_an_operator_has_put_them(d):
+def test_balancing_does_not_undo_transfer_leadership(d):
     d.sleep(15)
     for group in GROUPS:
         d.client(group).transfer_leadership("n1")

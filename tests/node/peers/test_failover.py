@@ -11,7 +11,7 @@ from support.world import GROUP, IDS, World
 
 
 class Links(World):
-    """With links that can be cut one by one, and a delay."""
+    """A cluster whose links can be delayed, or cut individually."""
 
     broken = ()
 
@@ -47,7 +47,7 @@ class Links(World):
 
 
 @pytest.mark.slow_cases
-def test_a_peer_that_nobody_hears_is_suspect_then_dead_then_alive_again(core):
+def test_killed_peer_becomes_suspect_then_dead_and_alive_after_a_restart(core):
     world = Links(core)
     leader, first, second = world.settled()
     assert not world.codes(leader)
@@ -60,7 +60,7 @@ def test_a_peer_that_nobody_hears_is_suspect_then_dead_then_alive_again(core):
     assert world.states(leader, second) == ["suspect", "dead", "alive"] and not world.codes(leader)
 
 
-def test_a_peer_that_another_node_hears_is_not_dead(core):
+def test_peer_is_not_declared_dead_while_another_node_can_reach_it(core):
     world = Links(core)
     _, first, second = world.settled()
     world.broken = {(second, first)}
@@ -84,7 +84,7 @@ def test_an_isolated_node_declares_nobody_dead_and_counts_its_failed_proposals(c
 
 
 @pytest.mark.slow_cases
-def test_probes_add_no_frames_and_wake_no_group(core):
+def test_liveness_probes_add_no_frames_and_wake_no_quiesced_group(core):
     world = Links(core)
     leader, *_ = world.settled()
     frames, turns = world.nodes[leader].inspect().frames, world.driver(leader).turns
@@ -96,7 +96,9 @@ def test_probes_add_no_frames_and_wake_no_group(core):
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("quiesce_after_ms", [0, 200])
 @pytest.mark.parametrize(("is_reported", "within_ms"), [(True, 15), (False, 515)])
-def test_the_successor_is_elected_at_once_in_one_term(core, quiesce_after_ms, is_reported, within_ms):
+def test_successor_is_elected_in_one_term_as_soon_as_the_leader_is_missed(
+    core, quiesce_after_ms, is_reported, within_ms
+):
     for seed in range(3):
         world = Links(core, seed, Settings(quiesce_after_ms=quiesce_after_ms))
         leader, *others = world.settled()
@@ -110,7 +112,7 @@ def test_the_successor_is_elected_at_once_in_one_term(core, quiesce_after_ms, is
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("order", [1, -1])
-def test_a_late_report_to_a_follower_that_lags_delays_the_election_by_a_round(core, order):
+def test_up_to_date_follower_is_elected_soon_after_a_lagging_one_gets_report_gone(core, order):
     world = Links(core)
     leader, *others = world.settled()
     ahead, behind = others[::order]
@@ -124,7 +126,7 @@ def test_a_late_report_to_a_follower_that_lags_delays_the_election_by_a_round(co
 
 @pytest.mark.slow
 @pytest.mark.parametrize("order", [1, -1])
-def test_voters_that_notice_the_loss_at_different_times_do_not_split_their_votes(core, order):
+def test_voters_that_miss_the_leader_at_different_times_do_not_split_the_vote(core, order):
     for apart_ms in range(0, 130, 7):
         world = Links(core)
         world.delay(4)
@@ -140,7 +142,7 @@ def test_voters_that_notice_the_loss_at_different_times_do_not_split_their_votes
         assert world.raft(early).term == term + 1
 
 
-def test_invalid_rounds_delay_no_election(core):
+def test_invalid_rounds_notes_do_not_delay_an_election(core):
     world = Links(core)
     leader, *others = world.settled()
     for id in others:
@@ -151,7 +153,7 @@ def test_invalid_rounds_delay_no_election(core):
 
 
 @pytest.mark.slow_cases
-def test_a_false_report_to_one_follower_deposes_nobody(core):
+def test_false_report_gone_on_one_follower_does_not_depose_the_leader(core):
     world = Links(core)
     leader, first, _ = world.settled()
     term = world.raft(leader).term
@@ -165,7 +167,7 @@ def test_a_false_report_to_one_follower_deposes_nobody(core):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("quiesce_after_ms", [0, 200])
-def test_with_leases_a_report_shortens_no_wait(core, quiesce_after_ms):
+def test_report_gone_does_not_shorten_the_election_timeout_with_leases(core, quiesce_after_ms):
     world = Links(core, settings=Settings(lease_ms=400, quiesce_after_ms=quiesce_after_ms))
     leader, *others = world.settled()
     world.kill(leader)
@@ -219,7 +221,7 @@ def test_elections_back_off_until_a_slow_network_has_a_lasting_leader(core):
     assert world.raft(leader).term == term < 10 and world.codes(leader) == {"slow_round_trip"}
 
 
-def test_lag_counts_entries_that_a_follower_has_not_received(core):
+def test_status_lag_counts_entries_that_a_follower_has_not_received(core):
     world = Links(core, settings=Settings(window_appends=1))
     leader, first, _ = world.settled()
     world.stuck[first] = []
@@ -231,7 +233,7 @@ def test_lag_counts_entries_that_a_follower_has_not_received(core):
 
 
 @pytest.mark.slow
-def test_invalid_notes_change_nothing(core):
+def test_invalid_notes_do_not_disturb_the_leader_or_writes(core):
     world, chance = Links(core), random.Random(1)
     leader, first, second = world.settled()
     client, nonce = world.client(), world.driver(leader).nonce

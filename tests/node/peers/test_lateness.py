@@ -1,4 +1,4 @@
-"""When a node has its transport check on a leader, and how soon a request then reaches the successor."""
+"""A late response makes nodes call their transport's `check_peer` on the leader, which speeds up a failover."""
 
 import pytest
 
@@ -9,7 +9,7 @@ ADD = {"add": 1}
 
 
 class Checked(World):
-    """Its transports report a dead node only when they are asked."""
+    """A cluster whose transports report a dead node only when `check_peer` is called."""
 
     def __init__(self, core, **settings):
         self.checks = []
@@ -40,7 +40,7 @@ class Checked(World):
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize(("count", "pause_ms", "within_ms"), [(0, 0, 70), (2, 0, 70), (100, 0, 70), (10, 150, 170)])
-def test_a_client_of_any_age_and_pace_soon_reaches_the_successor(core, count, pause_ms, within_ms):
+def test_client_soon_reaches_the_new_leader_whatever_its_earlier_request_rate(core, count, pause_ms, within_ms):
     world = Checked(core)
     client = world.client()
     world.write(client, count, pause_ms)
@@ -52,7 +52,7 @@ def test_a_client_of_any_age_and_pace_soon_reaches_the_successor(core, count, pa
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("asker", ["client", "follower"])
-def test_a_waiting_request_reveals_the_end_of_an_idle_leader(core, asker):
+def test_pending_request_triggers_a_fast_failover_from_a_dead_idle_leader(core, asker):
     world = Checked(core)
     client = world.client()
     world.write(client, 10)
@@ -63,7 +63,7 @@ def test_a_waiting_request_reveals_the_end_of_an_idle_leader(core, asker):
 
 
 @pytest.mark.slow_cases
-def test_one_slow_answer_does_not_delay_the_next_failover(core):
+def test_one_slow_response_does_not_delay_the_next_failover(core):
     world = Checked(core)
     client = world.client()
     world.write(client, 2)
@@ -78,7 +78,7 @@ def test_one_slow_answer_does_not_delay_the_next_failover(core):
 
 
 @pytest.mark.slow
-def test_a_follower_that_has_restarted_tells_a_busy_client_that_it_leads(core):
+def test_busy_client_soon_reaches_a_new_leader_that_had_restarted_as_a_follower(core):
     world = Checked(core)
     client = world.client()
     world.write(client, 10)
@@ -90,7 +90,7 @@ def test_a_follower_that_has_restarted_tells_a_busy_client_that_it_leads(core):
     world.until(world.ask(client, ADD).done, 70)
 
 
-def test_a_report_to_one_follower_has_the_others_check(core):
+def test_report_gone_on_one_follower_is_enough_for_a_fast_election(core):
     world = Checked(core)
     world.kill()
     world.nodes[world.others[0]].report_gone(world.first)
@@ -99,7 +99,7 @@ def test_a_report_to_one_follower_has_the_others_check(core):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("quiesce_after_ms", [0, 200])
-def test_a_leader_that_is_idle_or_answers_is_not_checked(core, quiesce_after_ms):
+def test_check_peer_is_not_called_for_an_idle_or_responsive_leader(core, quiesce_after_ms):
     world = Checked(core, quiesce_after_ms=quiesce_after_ms)
     client = world.client()
     world.run(3000)
@@ -113,7 +113,7 @@ def test_a_leader_that_is_idle_or_answers_is_not_checked(core, quiesce_after_ms)
     assert not world.checks
 
 
-def test_a_flood_of_notes_causes_few_checks_and_no_election(core):
+def test_flood_of_late_notes_causes_few_check_peer_calls_and_no_election(core):
     world = Checked(core)
     term = world.raft(world.first).term
     for _ in range(200):
@@ -125,7 +125,7 @@ def test_a_flood_of_notes_causes_few_checks_and_no_election(core):
 
 
 @pytest.mark.slow
-def test_with_leases_lateness_shortens_no_wait(core):
+def test_late_response_does_not_shorten_the_election_timeout_with_leases(core):
     world = Checked(core, lease_ms=400)
     client = world.client()
     world.write(client, 100)

@@ -1,4 +1,7 @@
-"""Idle nodes on a metered transport send few heartbeats, and still miss a silent peer in time."""
+"""Idle nodes on a metered transport "rest": they send few heartbeats, but still detect a silent peer in time.
+
+Three resting nodes send 6 frames per second in total, and 60 when they are awake.
+"""
 
 import collections
 import random
@@ -42,7 +45,7 @@ class Resting(World):
         return [each for name, each in self.events if name in ("raftplug_peer", "raftplug_peer_state")]
 
     def stir(self, chance, client):
-        """Requests, and outages that nodes which never rest would not notice."""
+        """Make random requests, and cause outages too short for nodes at the full heartbeat rate to notice."""
         for _ in range(6):
             self.run(chance.randrange(500, 2500))
             links = [(a, b) for a in IDS for b in IDS if a != b]
@@ -64,7 +67,7 @@ def test_idle_nodes_send_each_peer_one_frame_a_second(core):
 
 
 @pytest.mark.slow_cases
-def test_a_member_that_never_campaigns_rests_again_after_it_woke_alone(core):
+def test_witness_returns_to_idle_heartbeats_after_it_alone_was_woken(core):
     world = Resting(core, witnesses=("n3",))
     leader, *_ = world.settled()
     term = world.raft(leader).term
@@ -75,7 +78,7 @@ def test_a_member_that_never_campaigns_rests_again_after_it_woke_alone(core):
 
 
 @pytest.mark.slow
-def test_nobody_rests_beside_a_node_that_does_not(core):
+def test_heartbeats_keep_their_full_rate_if_a_node_is_unmetered_or_has_another_timeout(core):
     world = Resting(core)
     *_, other = world.settled()
     for options in (
@@ -89,7 +92,7 @@ def test_nobody_rests_beside_a_node_that_does_not(core):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("asker", ["client", "follower", "reader", "nobody"])
-def test_a_silent_leader_is_missed_in_time_after_any_history(core, asker):
+def test_silent_leader_is_detected_in_time_after_random_requests_and_outages(core, asker):
     for seed in range(SEEDS):
         chance = random.Random(f"{asker}{seed}")
         world = Resting(core, seed, Settings(lease_ms=chance.choice((0, 0, 300))))
@@ -105,7 +108,7 @@ def test_a_silent_leader_is_missed_in_time_after_any_history(core, asker):
         elif asker == "follower":
             world.propose(others[0], {"add": 1})
         elif asker == "reader":
-            world.read(others[1])  # Its turn comes last, so its note misses the heartbeat of the other.
+            world.read(others[1])  # This node runs last, so its note misses the other follower's heartbeat.
         world.run(1600 if asker == "nobody" else 503)  # A hop takes a millisecond.
         assert all(leader in world.nodes[id].inspect().lost for id in others), seed
         world.until(world.leader, 100)
@@ -115,7 +118,7 @@ def test_a_silent_leader_is_missed_in_time_after_any_history(core, asker):
 
 
 @pytest.mark.slow_cases
-def test_status_names_a_node_that_fell_silent_during_a_rest(core):
+def test_status_reports_a_node_as_dead_that_failed_while_the_cluster_was_idle(core):
     world = Resting(core)
     *_, other = world.settled()
     world.cut.add(other)
@@ -124,7 +127,7 @@ def test_status_names_a_node_that_fell_silent_during_a_rest(core):
 
 
 @pytest.mark.slow
-def test_requests_for_the_status_end_no_rest(core):
+def test_status_requests_keep_the_idle_heartbeat_rate(core):
     world = Resting(core)
     world.settled()
     client = world.client()
@@ -136,7 +139,7 @@ def test_requests_for_the_status_end_no_rest(core):
 
 
 @pytest.mark.slow_cases
-def test_an_idle_client_sleeps_and_then_finds_the_present_leader_at_once(core):
+def test_idle_client_sleeps_and_then_finds_the_new_leader_quickly(core):
     world = Resting(core)
     leader, *_ = world.settled()
     client = world.client()
@@ -162,7 +165,7 @@ class Timed(Counter):
 
 
 @pytest.mark.slow
-def test_nobody_rests_in_the_last_seconds_before_a_deadline(core):
+def test_heartbeats_keep_their_full_rate_in_the_last_seconds_before_a_timer_is_due(core):
     world = Resting(core, machine=Timed)
     world.elect()
     world.run(22_000)
@@ -195,7 +198,7 @@ class Counted(Resting):
 
 
 @pytest.mark.slow
-def test_a_parked_watch_costs_only_its_answers(core):
+def test_waiting_watch_adds_only_its_responses_to_the_idle_traffic(core):
     world = Resting(core, machine=Watched)
     world.settled()
     world.client().wait(codec.encode(None), core.Future(), world.now + 100_000_000)
@@ -205,7 +208,7 @@ def test_a_parked_watch_costs_only_its_answers(core):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("work", ["mirror", "read", "write"])
-def test_occasional_work_ends_no_rest(core, work):
+def test_occasional_requests_keep_the_idle_heartbeat_rate(core, work):
     world = Counted(core, machine=Watched)
     leader, one, other = world.settled()
     client = world.client()
@@ -224,7 +227,7 @@ def test_occasional_work_ends_no_rest(core, work):
 
 
 @pytest.mark.slow
-def test_a_distant_deadline_ends_no_rest(core):
+def test_distant_timer_keeps_the_idle_heartbeat_rate(core):
     world = Counted(core, machine=Distant)
     leader, one, other = world.settled()
     world.run(10_000)
@@ -236,7 +239,7 @@ def test_a_distant_deadline_ends_no_rest(core):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("silent", ["leader", "followers"])
-def test_a_read_finds_silent_nodes_in_time_at_any_moment_after_occasional_work(core, silent):
+def test_read_detects_silent_nodes_in_time_at_any_delay_after_an_earlier_read(core, silent):
     for pause in range(5, 450, 55):
         world = Resting(core, pause)
         leader, *others = world.settled()

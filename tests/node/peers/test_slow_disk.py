@@ -1,4 +1,4 @@
-"""A slow disk is reported, and its node hands leadership over if a quorum is clearly faster."""
+"""A slow disk is reported, and its node transfers leadership if a quorum is clearly faster."""
 
 import itertools
 
@@ -85,7 +85,7 @@ class Disks(World):
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("sync_ms", [(1500,), (200,), (3000,), (1500, 0)], ids=str)
-def test_a_leader_with_a_slow_disk_reports_it_and_hands_over_without_failing_a_write(core, sync_ms):
+def test_leader_reports_its_slow_disk_and_transfers_leadership_without_failing_a_write(core, sync_ms):
     world = Disks(core)
     world.slow_down([world.old], *sync_ms)
     futures = world.write_for(18)
@@ -99,7 +99,7 @@ def test_a_leader_with_a_slow_disk_reports_it_and_hands_over_without_failing_a_w
 
 @pytest.mark.slow
 @pytest.mark.parametrize("others_ms", [150, 300])
-def test_a_much_slower_leader_hands_over_to_disks_that_are_slow_too(core, others_ms, caplog):
+def test_leader_with_a_much_slower_disk_transfers_leadership_even_to_a_slow_disk(core, others_ms, caplog):
     world = Disks(core)
     world.slow_down([world.old], 1500)
     world.slow_down(world.others, others_ms)
@@ -112,7 +112,7 @@ def test_a_much_slower_leader_hands_over_to_disks_that_are_slow_too(core, others
 
 
 @pytest.mark.slow
-def test_an_idle_cluster_notices_the_slow_disk_and_its_recovery_and_then_rests(core):
+def test_idle_cluster_detects_a_slow_disk_and_its_recovery_and_then_stops_probing(core):
     world = Disks(core)
     world.run(5000)
     world.slow_down([world.old], 1500)
@@ -150,7 +150,7 @@ def test_slow_disks_are_reported_and_cost_no_election_unless_a_quorum_is_clearly
     assert world.elections() == 0
 
 
-def test_what_an_idle_peer_measured_long_ago_does_not_count(core):
+def test_outdated_disk_measurement_of_an_idle_peer_causes_no_leadership_transfer(core):
     world = Disks(core)
     world.run(3000)
     world.slow_down(IDS, 1500)
@@ -170,7 +170,7 @@ def test_a_few_slow_syncs_are_not_reported(core):
 
 
 @pytest.mark.slow
-def test_large_commits_may_take_longer(core):
+def test_large_commits_may_take_longer_without_a_disk_slow_report(core):
     world = Disks(core)
     world.slow_down([world.old], 130)
     for _ in range(7):
@@ -183,7 +183,7 @@ def test_large_commits_may_take_longer(core):
 
 
 @pytest.mark.slow
-def test_a_busy_host_is_no_slow_disk(core):
+def test_pauses_of_a_busy_host_are_not_reported_as_a_slow_disk(core):
     world = Disks(core)
     for _ in range(20):
         world.propose(world.old, {"add": 1})
@@ -197,7 +197,7 @@ def test_a_busy_host_is_no_slow_disk(core):
 
 
 @pytest.mark.slow
-def test_peers_that_report_nothing_do_not_count_as_fast(core):
+def test_peers_that_report_no_disk_speed_do_not_count_as_fast(core):
     world = Disks(core)
     node = world.nodes[world.others[0]]
     node.releases.on_note = lambda source, note: "disk_speed" in note[0] or node.take_note(source, note)
@@ -209,7 +209,7 @@ def test_peers_that_report_nothing_do_not_count_as_fast(core):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("reluctant", [0, 1])
-def test_a_reluctant_node_is_the_last_choice(core, reluctant):
+def test_leader_with_a_slow_disk_prefers_a_successor_without_lead_reluctance(core, reluctant):
     world = Disks(core)
     world.restart(world.others[reluctant], settings=Settings(lead_reluctance=1))
     world.slow_down([world.old], 200)
@@ -218,7 +218,7 @@ def test_a_reluctant_node_is_the_last_choice(core, reluctant):
 
 
 @pytest.mark.slow
-def test_a_leadership_that_keeps_coming_back_is_handed_over_ever_more_rarely(core):
+def test_repeated_transfers_to_a_node_with_a_slow_disk_cause_few_elections(core):
     world = Disks(core)
     world.slow_down([world.old], 150)
     for _ in range(25):

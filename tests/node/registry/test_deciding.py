@@ -1,4 +1,8 @@
-"""One group decides on new groups, also where groups have different members; a removed one leaves nothing behind."""
+"""One group, the decider, authorizes the bootstrap of new groups, even if groups have different members.
+
+A removed group must not affect later operations.  The fixture `both` runs groups a and b on n1 to n3; `six` runs a on
+n1 to n3, and b on n4 to n6.
+"""
 
 import pytest
 
@@ -63,7 +67,7 @@ def six(both):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("moved", "kept", "new"), ["bac", "ab0"])
-def test_a_group_is_founded_once_by_sides_that_cannot_see_each_other(both, moved, kept, new):
+def test_new_group_is_bootstrapped_once_across_a_partition(both, moved, kept, new):
     move(both, moved)
     split(both)
     restart(both, IDS, kept + new)
@@ -75,7 +79,7 @@ def test_a_group_is_founded_once_by_sides_that_cannot_see_each_other(both, moved
 
 
 @pytest.mark.slow
-def test_a_group_is_founded_outside_the_deciding_one_and_listed_by_all(six):
+def test_group_is_bootstrapped_on_nodes_outside_the_decider_and_listed_by_all_groups(six):
     restart(six, NEW, "0b")
     assert has_one_log(six, "0", NEW) and six.voters("0") == list(NEW)
     six.client("b").add_group("d")
@@ -87,7 +91,7 @@ def test_a_group_is_founded_outside_the_deciding_one_and_listed_by_all(six):
 
 
 @pytest.mark.slow
-def test_a_removed_decider_passes_its_role_on_and_can_come_back(six):
+def test_removed_decider_passes_its_role_on_and_does_not_regain_it_when_added_again(six):
     six.client("b").remove_group("a", force=True)
     six.until(lambda: all(six.nodes[id].join(0) for id in IDS))
     restart(six, NEW, "bc")
@@ -100,7 +104,7 @@ def test_a_removed_decider_passes_its_role_on_and_can_come_back(six):
 
 
 @pytest.mark.slow
-def test_a_lost_decider_is_replaced_only_on_the_operators_word(six):
+def test_lost_decider_is_replaced_only_after_a_second_forced_remove_group(six):
     for id in IDS:
         six.kill(id)
     restart(six, NEW, "bc")
@@ -113,7 +117,7 @@ def test_a_lost_decider_is_replaced_only_on_the_operators_word(six):
 
 
 @pytest.mark.slow
-def test_a_decider_that_was_left_out_does_not_decide_when_it_returns(both):
+def test_decider_dropped_from_the_configuration_bootstraps_no_group_when_it_returns(both):
     restart(both, IDS, "b")
     both.sleep(2)
     move(both, "b")
@@ -126,7 +130,7 @@ def test_a_decider_that_was_left_out_does_not_decide_when_it_returns(both):
 
 
 @pytest.mark.slow
-def test_a_node_that_has_left_every_group_does_not_join_a_new_one(both):
+def test_node_removed_from_every_group_does_not_join_a_new_group(both):
     both.stop("n3")
     for group in "ab":
         both.client(group).change_members("remove", "n3")
@@ -136,14 +140,14 @@ def test_a_node_that_has_left_every_group_does_not_join_a_new_one(both):
 
 
 @pytest.mark.slow
-def test_files_may_alternate_between_groups(both):
+def test_new_groups_bootstrap_although_each_restart_configures_different_groups(both):
     for names in ("bc", "ad", "ce"):
         restart(both, IDS, names)
         assert has_one_log(both, names[1], IDS)
 
 
 @pytest.mark.slow
-def test_a_group_is_founded_once_on_overlapping_groups(both):
+def test_new_group_is_bootstrapped_once_when_existing_groups_overlap_in_members(both):
     move(both, "b", 2)
     both.stop()
     both.start("n1", "n2", groups=file("ac")).start("n4", "n5", groups=file("bc")).start("n3", groups=file("abc"))
@@ -153,7 +157,7 @@ def test_a_group_is_founded_once_on_overlapping_groups(both):
 @pytest.mark.slow
 @pytest.mark.parametrize("is_in_file", [False, True])
 @pytest.mark.parametrize(("removed", "kept"), ["ab", "ba"])
-def test_a_removed_group_stops_no_later_node(both, tmp_path, removed, kept, is_in_file):
+def test_removed_group_does_not_prevent_later_joins_recovery_or_restore(both, tmp_path, removed, kept, is_in_file):
     names = kept + removed * is_in_file
     both.client(kept).remove_group(removed, force=True)
     both.roll(groups=file(names))
@@ -176,7 +180,7 @@ def test_a_removed_group_stops_no_later_node(both, tmp_path, removed, kept, is_i
 
 
 @pytest.mark.slow
-def test_a_node_that_only_left_another_group_joins_a_new_one(six):
+def test_node_whose_only_group_was_removed_joins_a_new_group(six):
     six.client("b").remove_group("a", force=True)
     six.until(lambda: all(six.nodes[id].join(0) for id in IDS))
     restart(six, NEW, "bc")
@@ -186,7 +190,7 @@ def test_a_node_that_only_left_another_group_joins_a_new_one(six):
 
 
 @pytest.mark.slow
-def test_a_removed_group_does_not_let_a_removed_node_into_a_new_one(both):
+def test_membership_in_a_removed_group_does_not_admit_a_removed_node_to_a_new_group(both):
     both.client().remove_group("b", force=True)
     both.stop("n3")
     both.client().change_members("remove", "n3")
@@ -195,7 +199,7 @@ def test_a_removed_group_does_not_let_a_removed_node_into_a_new_one(both):
     assert both.voters("c") == ["n1", "n2"]
 
 
-def test_a_waiting_group_names_the_nodes_of_an_earlier_release(both, monkeypatch):
+def test_waiting_group_names_the_nodes_that_need_an_upgrade(both, monkeypatch):
     plain = Profile.plain  # Release 0.3.0 sends seven fields.
     monkeypatch.setattr(Profile, "plain", lambda self: plain(self)[: None if "c" in self.machines else 7])
     monkeypatch.setattr("raftplug.node.registry.list_writer.choose_initial_members", lambda *_: None)

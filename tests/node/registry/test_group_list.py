@@ -1,4 +1,7 @@
-"""Groups are added and removed through the cluster, and no group is founded twice."""
+"""Groups are added and removed through the cluster, and no group is bootstrapped twice.
+
+The fixture `three` runs group a on three nodes; `both` runs groups a and b.
+"""
 
 import pytest
 
@@ -32,7 +35,7 @@ def announced(deployment):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("auto_join", [False, True])
-def test_a_group_is_founded_once_a_majority_has_it_and_is_hidden_until_then(three, auto_join):
+def test_new_group_stays_unannounced_until_a_majority_configures_it_and_it_bootstraps(three, auto_join):
     three.restart("n1", groups=BOTH, auto_join=auto_join)
     three.sleep(5)
     assert three.nodes["n1"].status("b")["waiting"] and three.codes("n1", "b") == {"group_waiting"}
@@ -46,7 +49,7 @@ def test_a_group_is_founded_once_a_majority_has_it_and_is_hidden_until_then(thre
 
 
 @pytest.mark.slow
-def test_a_group_is_founded_on_the_present_members_whatever_peers_says(three):
+def test_new_group_is_bootstrapped_on_the_current_members_regardless_of_peers(three):
     for new, old in (("n4", "n1"), ("n5", "n2")):
         three.start(new).until(lambda new=new: three.has_caught_up(new))
         three.client().change_members("remove", old)
@@ -72,7 +75,7 @@ def test_a_misspelt_group_on_one_node_leaves_no_trace(three, caplog):
 
 
 @pytest.mark.slow
-def test_a_group_with_two_machines_waits_for_a_majority_of_one(three):
+def test_new_group_waits_until_a_majority_agrees_on_its_state_machine(three):
     three.restart("n1", groups=BOTH)
     three.restart("n2", groups={"a": Ledger, "b": Journal})
     three.sleep(3)
@@ -82,7 +85,7 @@ def test_a_group_with_two_machines_waits_for_a_majority_of_one(three):
 @pytest.mark.slow
 @pytest.mark.parametrize("left", ["a", "b"])
 @pytest.mark.parametrize("replaced", [2, 3])
-def test_a_group_that_was_left_out_while_volumes_were_replaced_is_not_founded_again(both, left, replaced):
+def test_group_omitted_while_volumes_were_replaced_is_not_bootstrapped_again(both, left, replaced):
     (kept,) = set(BOTH) - {left}
     both.roll(groups={kept: Ledger})
     assert both.states(kept)[left] == "not started"
@@ -100,7 +103,7 @@ def test_a_group_that_was_left_out_while_volumes_were_replaced_is_not_founded_ag
 
 
 @pytest.mark.slow
-def test_an_added_group_is_not_founded_again_either(three):
+def test_later_added_group_omitted_while_volumes_were_replaced_is_not_bootstrapped_again(three):
     three.roll(groups=BOTH)
     three.client("b").propose(2)
     three.roll(groups={"a": Ledger})
@@ -114,14 +117,14 @@ def test_an_added_group_is_not_founded_again_either(three):
 
 
 @pytest.mark.slow
-def test_recover_does_not_found_a_group_that_the_survivor_never_had(three):
+def test_recover_does_not_bootstrap_a_group_that_was_still_waiting(three):
     three.restart("n1", groups=BOTH)
     three.stop()
     assert [each["group"] for each in recover(three.root / "n1", "n1")] == ["a"]
 
 
 @pytest.mark.slow
-def test_without_bootstrap_a_group_needs_an_operator(three):
+def test_new_group_needs_add_group_without_bootstrap(three):
     three.roll(bootstrap=False, auto_join=False)
     with pytest.raises(InvalidArgument, match="raftplug groups add b"):
         three.restart("n1", groups=BOTH)
@@ -132,7 +135,7 @@ def test_without_bootstrap_a_group_needs_an_operator(three):
 
 
 @pytest.mark.slow
-def test_auto_join_alone_founds_no_group(three):
+def test_auto_join_alone_bootstraps_no_new_group(three):
     three.roll(bootstrap=False, groups=BOTH)
     three.sleep(2)
     assert "no node has bootstrap" in three.nodes["n1"].status("b")["problems"][0]
@@ -141,7 +144,7 @@ def test_auto_join_alone_founds_no_group(three):
 
 
 @pytest.mark.slow
-def test_a_group_in_use_is_removed_only_by_force_and_comes_back_with_its_data(both):
+def test_remove_group_needs_force_for_a_group_in_use_and_add_group_restores_its_data(both):
     with pytest.raises(InvalidArgument, match="configured on n1, n2, n3"):
         both.client().remove_group("b")
     both.client().remove_group("b", force=True)
@@ -162,7 +165,7 @@ def test_the_first_group_can_be_removed_and_others_added_afterwards(both):
     assert both.states("c") == {"a": "removed", "b": "active", "c": "active"}
 
 
-def test_removing_an_unknown_group_or_the_own_one_is_refused(both):
+def test_remove_group_rejects_an_unknown_group_and_the_clients_own_group(both):
     with pytest.raises(InvalidArgument, match="has no group 'c'; it has: a, b"):
         both.client().remove_group("c")
     with pytest.raises(InvalidArgument, match="cannot remove itself"):
@@ -170,7 +173,7 @@ def test_removing_an_unknown_group_or_the_own_one_is_refused(both):
 
 
 @pytest.mark.slow
-def test_members_that_lack_a_group_are_named(both):
+def test_status_names_members_whose_configuration_lacks_the_group(both):
     both.restart("n1", groups={"a": Ledger})
     both.sleep(1)
     row = both.nodes["n3"].status("b")
@@ -182,7 +185,7 @@ def test_members_that_lack_a_group_are_named(both):
 
 
 @pytest.mark.slow
-def test_a_removed_group_causes_no_warning(both, caplog):
+def test_removed_group_causes_no_not_started_warning(both, caplog):
     both.roll(groups={"a": Ledger})
     assert "not started: b" in caplog.text
     both.client().remove_group("b")
@@ -193,7 +196,7 @@ def test_a_removed_group_causes_no_warning(both, caplog):
 
 
 @pytest.mark.slow
-def test_a_restored_cluster_starts_with_further_groups_and_refuses_to_lack_the_one_it_needs(both, tmp_path):
+def test_restored_cluster_accepts_new_groups_but_requires_its_first_group(both, tmp_path):
     with Archive(tmp_path / "backup", 2) as archive:
         for group in BOTH:
             both.client(group).backup(archive)
@@ -206,7 +209,7 @@ def test_a_restored_cluster_starts_with_further_groups_and_refuses_to_lack_the_o
 
 
 @pytest.mark.slow
-def test_an_idle_cluster_logs_nothing_more(both):
+def test_idle_cluster_appends_no_further_entries(both):
     both.sleep(3)
     before = [both.nodes["n1"].status(group)["last"] for group in BOTH]
     both.sleep(20)

@@ -1,4 +1,7 @@
-"""Each condition under which a group is founded, listed or stopped, and under which the deciding role passes."""
+"""Unit tests for `GroupList`: when a group is bootstrapped, listed or stopped, and when the decider changes.
+
+The decider is the group that authorizes new groups.  A holder is a group whose log carries the group list.
+"""
 
 from types import SimpleNamespace as Fake
 
@@ -41,7 +44,7 @@ def founded_by(voters):
 
 
 class Node:
-    """The list of node 1.  A group has its configuration as its only entry, unless it is `empty` or has no voters."""
+    """Node 1's `GroupList`.  Each group's log has one entry, unless the group is in `empty` or has no voters."""
 
     def __init__(self, nodes=None, unstarted=None, empty="", raft=(), **groups):
         self.nodes, self.drivers = nodes or running(), {}
@@ -87,7 +90,7 @@ class Node:
 
 
 @cases("raft", [{}, {"leader": None}, {"term": 2}, {"configuration_index": 2}, {"leader_commit": 2}])
-def test_only_a_list_that_is_known_to_be_committed_founds_a_group(raft):
+def test_group_is_bootstrapped_only_from_a_group_list_known_to_be_committed(raft):
     assert bool(Node(raft=raft, a=listing(x=founded_by("123")), x=members("")).of("x").voters) == (not raft)
 
 
@@ -100,17 +103,17 @@ def test_only_a_list_that_is_known_to_be_committed_founds_a_group(raft):
         (GroupEntry(0, True, b"junk"), ACTIVE, ""),
     ],
 )
-def test_only_an_undisputed_founder_takes_the_first_members(one, other, voters):
+def test_node_adopts_initial_members_only_if_they_are_undisputed_and_include_it(one, other, voters):
     assert Node(a=listing(x=one), b=listing(x=other), x=members("")).of("x").voters == (*voters,)
 
 
-def test_later_members_are_not_replaced_by_the_founders():
+def test_initial_members_do_not_overwrite_a_later_configuration():
     node = Node(a=listing(x=founded_by("123")), x=members(""))
     node.drivers["x"].raft.configuration = members("45")
     assert node.tick(True) and node.of("x").voters == ("4", "5")
 
 
-def test_a_tick_visits_the_holders_only_after_news():
+def test_tick_visits_the_groups_that_hold_the_list_only_after_a_change():
     node = Node(a=listing(), b=members())
     node.report()
     node.list.notice(node.drivers["b"])
@@ -134,16 +137,16 @@ def test_the_first_four_running_groups_with_entries_hold_the_list_and_former_hol
 
 
 @cases(("empty", "unstarted", "stored"), [("ab", {}, "ab"), ("b", {}, "a"), ("ab", {"u": members()}, "u")])
-def test_empty_groups_count_as_stored_only_in_a_new_cluster(empty, unstarted, stored):
+def test_empty_groups_are_reported_as_stored_only_in_a_new_cluster(empty, unstarted, stored):
     report = Node(None, unstarted, empty, a=members(), b=members(), x=members("")).report()
     assert (report.stored, report.waiting) == ({*stored}, {"x"})
 
 
-def test_only_a_new_node_announces_groups_that_wait():
+def test_only_a_new_node_announces_waiting_groups():
     assert not Node(x=members("")).list.unannounced() and Node(a=members(), x=members("")).list.unannounced() == {"x"}
 
 
-def test_a_report_has_what_the_stored_groups_do_not_imply_and_no_joint_members():
+def test_report_omits_joint_configurations_and_entries_implied_by_stored_groups():
     held = listing(b=GroupEntry(2, True), c=founded_by("1"), x=ALLOWED)
     unstarted = {"u": members(v=ACTIVE, w=ALLOWED)}
     report = Node(None, unstarted, a=held, b=listing(outgoing="4"), c=members()).report()
@@ -163,7 +166,9 @@ def test_a_report_has_what_the_stored_groups_do_not_imply_and_no_joint_members()
         (listing(B), B, running(), {"u": members(a=GroupEntry(2, True))}, False),
     ],
 )
-def test_a_removed_group_runs_until_its_heir_knows_or_if_it_is_added_again(own, decider, nodes, unstarted, is_stopped):
+def test_removed_decider_is_stopped_only_after_its_successor_knows_and_unless_re_added(
+    own, decider, nodes, unstarted, is_stopped
+):
     assert ("a" not in Node(nodes, unstarted, a=own, b=listing(decider, a=REMOVED)).drivers) == is_stopped
 
 
@@ -206,7 +211,7 @@ def without(ids, group, **fields):
         ({"a": REMOVED}, running(holders={"b": b"junk"}), A),
     ],
 )
-def test_a_decider_that_is_on_its_way_out_passes_the_role_to_a_group_that_runs(entries, nodes, decider):
+def test_removed_or_unconfigured_decider_passes_its_role_to_a_running_group(entries, nodes, decider):
     logged = Node(nodes, a=listing(**entries)).logs()
     assert logged.decider == decider and logged.groups["a"].removals == 0
 
@@ -228,7 +233,7 @@ def test_a_decider_that_is_on_its_way_out_passes_the_role_to_a_group_that_runs(e
         ("b", A, B, running(groups="b", newest=B) | running("3", "b"), A),
     ],
 )
-def test_the_role_of_a_stopped_group_passes_only_through_all_of_its_voters(holder, own, on_disk, nodes, decider):
+def test_stopped_decider_loses_its_role_only_if_all_its_voters_confirm_the_claim(holder, own, on_disk, nodes, decider):
     unstarted = {"u": listing(on_disk), "v": listing(voters="1")}
     assert Node(nodes, unstarted, **{holder: listing(own)}).logs(holder).decider == decider
 
@@ -242,7 +247,7 @@ def test_the_role_of_a_stopped_group_passes_only_through_all_of_its_voters(holde
         (running("1") | running("2", voters=""), False),
     ],
 )
-def test_a_decider_needs_a_majority_of_voters_that_run_it_and_have_its_log(nodes, can):
+def test_can_decide_needs_a_majority_of_voters_that_run_the_group_and_have_its_log(nodes, can):
     assert deciding.can_decide(A, nodes) == can
 
 
@@ -271,7 +276,7 @@ WANTING = running(groups="a", waiting="x")
         (listing(reported=""), running("12", "a", "x"), ""),
     ],
 )
-def test_only_a_confirmed_decider_founds_and_only_what_no_disk_may_hold(held, nodes, voters):
+def test_only_a_confirmed_decider_bootstraps_a_group_and_only_if_no_node_may_store_it(held, nodes, voters):
     assert Node(nodes, a=held).founders().voters == (*voters,)
 
 
@@ -290,7 +295,7 @@ def test_a_new_group_bars_only_nodes_that_are_known_to_have_left_all_groups(b, s
     assert {*node.founders().departed} == {*retired}
 
 
-def test_a_full_list_takes_no_further_name(monkeypatch):
+def test_full_group_list_accepts_no_new_group(monkeypatch):
     monkeypatch.setattr(initial_members, "MOST_GROUPS", 3)
     monkeypatch.setattr(list_writer, "MOST_GROUPS", 3)
     node = Node(running(waiting="xy"), a=(held := listing(y=ALLOWED)))
@@ -301,13 +306,13 @@ def test_a_full_list_takes_no_further_name(monkeypatch):
     assert Node(running(groups="abc"), a=held).logs() == description_of(held)
 
 
-def test_a_groups_own_log_names_its_machine_whatever_the_nodes_were_given():
+def test_group_list_takes_the_machine_name_from_the_groups_own_log():
     named, own = GroupEntry(0, True, b"", "old"), members(machine=MachineName("new", ("M",)))
     groups = Node(a=listing(a=named, b=named), b=own, c=own).logs().groups
     assert {name: each.machine for name, each in groups.items()} == {"a": "old", "b": "new"}
 
 
-def test_addresses_are_those_that_members_have_reported():
+def test_service_addresses_are_logged_as_members_reported_them():
     node = Node(running("1", services=["url"]), a=listing(reported="12"))
     logged = node.logs()
     assert logged.services == {"1": ["url"], "2": []}
@@ -340,7 +345,7 @@ def test_only_a_second_forced_removal_deposes_a_decider_that_is_down(name, entry
     assert (changed == description_of(held)) == (decider == A and entry.is_removed == remove)
 
 
-def test_groups_that_do_not_run_here_have_their_state():
+def test_others_reports_the_state_of_groups_that_do_not_run_on_this_node():
     node = Node(running("12", waiting="x"), {"c": members(), "d": members()}, a=listing(c=ACTIVE, d=REMOVED))
     states = {name: state for name, (_, state) in node.list.others().items()}
     assert states == {"b": "unknown", "c": "not started", "d": "removed", "x": "waiting"}
@@ -368,6 +373,6 @@ def test_groups_that_do_not_run_here_have_their_state():
         (listing(B, b=REMOVED), WANTING, "remove b` with force=True"),
     ],
 )
-def test_a_waiting_group_names_its_obstacle(held, nodes, text):
+def test_obstacle_explains_why_a_group_is_waiting(held, nodes, text):
     groups = Node(nodes, {"u": members()}, a=held, x=members("")).list
     assert str(groups.obstacle("x")).endswith(str(text)) and groups.obstacle("y") is None

@@ -1,10 +1,10 @@
-"""The profiles of nodes that are gone make room for those of new ones."""
+"""`Profiles` is bounded: it evicts the profiles of departed nodes to make room for new nodes."""
 
 from raftplug.node.registry import profiles
 from raftplug.node.registry.profiles import Profile, Profiles
 
 
-def test_a_new_node_displaces_the_one_that_is_gone_longest(monkeypatch):
+def test_full_profile_table_evicts_the_node_that_has_been_gone_longest(monkeypatch):
     monkeypatch.setattr(profiles, "_MAX_NODES", 4)
     profile = Profile("cluster", False, [], {}, (), ())
     known = Profiles("own", lambda id: 1, lambda id, note: None)

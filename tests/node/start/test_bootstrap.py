@@ -1,4 +1,4 @@
-"""One set of arguments serves every start of a real node, and a mistaken node leaves a running cluster alone."""
+"""The same arguments work for every start of a real node, and a misconfigured node cannot harm a running cluster."""
 
 import contextlib
 import json
@@ -41,7 +41,7 @@ def add(node):
     return node.propose({"add": 1}, timeout=30).result()
 
 
-def test_bootstrap_serves_a_restart(start):
+def test_restart_with_bootstrap_keeps_the_data(start):
     for count in (1, 2):
         node = start("n1")
         assert add(node) == count
@@ -49,7 +49,9 @@ def test_bootstrap_serves_a_restart(start):
 
 
 @pytest.mark.parametrize(("id", "is_used"), [("n1", False), ("n9", False), ("n9", True)])
-def test_a_mistaken_node_is_refused_and_clients_keep_their_cluster(start, url, tmp_path, id, is_used):
+def test_node_that_bootstraps_next_to_a_running_cluster_is_refused_without_harming_it(
+    start, url, tmp_path, id, is_used
+):
     if is_used:
         other = start(id, "mistaken", url=url + "-other")
         add(other)
@@ -63,7 +65,7 @@ def test_a_mistaken_node_is_refused_and_clients_keep_their_cluster(start, url, t
 
 
 @pytest.mark.slow
-def test_a_sole_founder_that_lost_its_volume_joins_the_cluster_that_has_grown(start, url, tmp_path):
+def test_original_sole_voter_rejoins_the_grown_cluster_after_losing_its_volume(start, url, tmp_path):
     nodes = [start(id, peers=["n1"], auto_join=True) for id in IDS]
     add(nodes[0])
     for group in "ab":
@@ -74,7 +76,7 @@ def test_a_sole_founder_that_lost_its_volume_joins_the_cluster_that_has_grown(st
     assert start("n1", auto_join=True).read(None, timeout=60) == 1
 
 
-def test_a_silent_peer_of_a_restored_cluster_prevents_a_founding(start, url, monkeypatch):
+def test_discovery_record_of_a_silent_peer_of_a_restored_cluster_prevents_bootstrap(start, url, monkeypatch):
     monkeypatch.setattr("raftplug.identity.observer.LATE_US", 0)
     record = {"id": "n3", "cluster": "1" * 32, "founded": "2" * 32, "groups": ["b"]}
     with contextlib.closing(open_memory(url, own_id="n3", cluster=bytes(16))) as silent:
@@ -83,14 +85,14 @@ def test_a_silent_peer_of_a_restored_cluster_prevents_a_founding(start, url, mon
             start("n1", peers=IDS)
 
 
-def test_clients_ignore_a_node_without_a_cluster():
+def test_discovery_ignores_a_node_without_a_cluster_id():
     record, discovery = {"id": "n1", "cluster": "2" * 32, "founded": "3" * 32, "groups": ["a"]}, Discovery("a", ())
     assert discovery.update([record, {"id": "n9", "cluster": "1" * 32, "groups": ["a"]}], lambda: True)
     assert list(discovery.nodes) == ["n1"]
 
 
 @pytest.mark.slow
-def test_each_change_by_hand_covers_all_groups_and_can_be_repeated(start, url, tmp_path):
+def test_members_commands_apply_to_all_groups_and_are_idempotent(start, url, tmp_path):
     def change(*words):
         outputs = [succeeded(invoke("members", *words, "--url", url, "--json")).stdout for _ in range(2)]
         groups = json.loads(outputs[0])["groups"]
@@ -108,7 +110,7 @@ def test_each_change_by_hand_covers_all_groups_and_can_be_repeated(start, url, t
     assert nodes["n3"].failure is None
     nodes["n3"].stop()
     shutil.rmtree(tmp_path / "n3")
-    for node in (first, nodes["n2"]):  # A leader that has yet to read n3's last frames takes them for an answer.
+    for node in (first, nodes["n2"]):  # A leader would mistake n3's unread last frames for a response.
         wait_until(lambda node=node: "n3 is dead" in " ".join(node.status()["problems"]), "n3 is missed")
     with ThreadPoolExecutor() as pool, Client(url, "b") as client:
         replaced = pool.submit(change, "replace", "n3", "n3")

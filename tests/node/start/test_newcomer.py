@@ -1,4 +1,4 @@
-"""What one new data directory drops, asks and logs, given what it has heard of the other nodes."""
+"""Unit tests for `Joining`: what a node with a new data directory drops, requests and logs, given what it has heard."""
 
 from types import SimpleNamespace
 
@@ -19,7 +19,7 @@ NAMES, CLUSTER, DIRECTORY = b"n" * 16, b"c" * 16, b"d" * 16
 
 
 class Driver:
-    """Stands for a group's driver, its rules and its requester."""
+    """A stub for a group's driver, Raft instance and requester."""
 
     def __init__(self, core, group, joined):
         self.group, self.joined, self.configuration = group, joined, core.Configuration([] if joined else list("abc"))
@@ -47,7 +47,7 @@ class Driver:
 
 
 class Newcomer:
-    """The node `a` with the groups g and h.  It is its own storage, transport and cluster identity."""
+    """Node `a` with groups g and h.  This object also stubs its storage, transport and cluster identity."""
 
     def __init__(self, core, automatic=False, joined=False, id=None):
         self.drivers = {group: Driver(core, group, joined) for group in "gh"}
@@ -99,7 +99,7 @@ class Newcomer:
         return " ".join(self.joining.problems("g"))
 
     def answer(self, answer):
-        """Have it ask, and give it this answer or error."""
+        """Let the node ask to join, and give it this response or error."""
         self.tick(TIMEOUT)
         future = self.driver.answers.pop()
         (future.set_exception if isinstance(answer, Exception) else future.set_result)(answer)
@@ -111,7 +111,7 @@ def applicant(core):
     return Newcomer(core, automatic=True, joined=True, id=CLUSTER)
 
 
-def test_another_process_under_an_id_restarts_the_claim():
+def test_ending_a_probe_resets_the_measured_silence():
     claims = Probes(100)
     claims.observe("a", 0)
     claims.end("a")
@@ -121,7 +121,7 @@ def test_another_process_under_an_id_restarts_the_claim():
 # -- founding ----------------------------------------------------------------------------------------------------------
 
 
-def test_beside_a_founded_cluster_only_what_elects_an_empty_log_is_dropped(core):
+def test_new_node_that_sees_a_cluster_drops_only_votes_that_could_elect_an_empty_log(core):
     node = Newcomer(core)
     passes, electing = node.driver.passes, (PRE_VOTE, VOTE, PRE_VOTE_RESPONSE)
     assert all(map(passes, electing)) and not node.problem()
@@ -132,7 +132,7 @@ def test_beside_a_founded_cluster_only_what_elects_an_empty_log_is_dropped(core)
 
 
 @pytest.mark.parametrize("end", ["cluster id", "entry", "joined"])
-def test_a_node_that_is_no_founder_any_more_drops_nothing_and_loses_its_filter(core, end):
+def test_message_filter_is_removed_once_the_node_can_no_longer_bootstrap(core, end):
     node = Newcomer(core)
     node.founders = ["c"]
     node.tick()
@@ -144,20 +144,20 @@ def test_a_node_that_is_no_founder_any_more_drops_nothing_and_loses_its_filter(c
     assert node.driver.admits is None
 
 
-def test_a_removed_group_is_not_asked_for(applicant):
+def test_node_does_not_ask_to_join_a_removed_group(applicant):
     removed = applicant.drivers.pop("h")
     applicant.tick()
     assert applicant.driver.answers and not removed.answers
 
 
-def test_a_member_has_no_filter_and_reads_no_directory_at_a_heartbeat(core):
+def test_member_has_no_message_filter_and_reads_no_discovery_records_on_a_tick(core):
     node = Newcomer(core, automatic=True, id=CLUSTER)
     assert node.driver.admits is None
     node.records = None
     node.tick()
 
 
-def test_only_a_record_of_another_founded_node_of_this_cluster_prevents_a_founding(core):
+def test_only_the_record_of_another_bootstrapped_node_of_this_cluster_prevents_bootstrap(core):
     node = Newcomer(core)
     node.record("a")
     node.record("b", founded=b"")
@@ -170,7 +170,7 @@ def test_only_a_record_of_another_founded_node_of_this_cluster_prevents_a_foundi
 
 
 @pytest.mark.parametrize("automatic", [False, True])
-def test_only_auto_join_waits_for_all_first_members(core, automatic):
+def test_bootstrap_waits_for_all_initial_members_only_with_auto_join(core, automatic):
     node = Newcomer(core, automatic)
     node.heard = ["b"]
     assert node.driver.passes(VOTE) != automatic and ("waits for c," in node.problem()) == automatic
@@ -178,7 +178,7 @@ def test_only_auto_join_waits_for_all_first_members(core, automatic):
     assert node.driver.passes(VOTE)
 
 
-def test_auto_join_greets_recorded_nodes_until_it_knows_the_cluster(core):
+def test_auto_join_greets_discovered_nodes_until_it_knows_the_cluster_id(core):
     node = Newcomer(core, automatic=True, joined=True)
     node.record("b")
     node.tick()
@@ -188,7 +188,7 @@ def test_auto_join_greets_recorded_nodes_until_it_knows_the_cluster(core):
 
 
 @pytest.mark.parametrize("by", ["tick", "item"])
-def test_auto_join_gives_up_founding_once_and_only_when_that_is_on_disk(core, by):
+def test_auto_join_abandons_bootstrap_once_and_only_after_persisting_that(core, by):
     node = Newcomer(core, automatic=True)
     step = node.tick if by == "tick" else lambda: node.driver.passes(APPEND)
     node.founders, node.is_full = ["b"], True
@@ -198,7 +198,7 @@ def test_auto_join_gives_up_founding_once_and_only_when_that_is_on_disk(core, by
     assert node.forgotten == 1 and node.driver.joined and not node.driver.configuration.members()
 
 
-def test_a_node_that_took_part_in_the_founding_stays_a_founder(core):
+def test_node_with_log_entries_does_not_abandon_its_bootstrap(core):
     node = Newcomer(core, automatic=True)
     node.founders, node.drivers["h"].log.last_index = ["b"], 1
     assert node.driver.passes(APPEND) and not node.forgotten
@@ -207,7 +207,7 @@ def test_a_node_that_took_part_in_the_founding_stays_a_founder(core):
 # -- joining -----------------------------------------------------------------------------------------------------------
 
 
-def test_a_node_whose_directory_is_a_member_does_not_ask_again(core):
+def test_node_does_not_ask_to_join_a_group_that_already_lists_its_directory(core):
     node = Newcomer(core, joined=True, id=CLUSTER)
     node.driver.configuration = core.Configuration(["a"], directory_ids={"a": DIRECTORY})
     node.joining.automate()
@@ -215,7 +215,7 @@ def test_a_node_whose_directory_is_a_member_does_not_ask_again(core):
     assert not node.driver.answers and node.drivers["h"].answers
 
 
-def test_until_it_is_admitted_a_node_takes_only_requests_and_replies(applicant):
+def test_joining_node_accepts_only_requests_and_replies_until_it_is_admitted(applicant):
     for answer in ([JoinState.WAITING, "not yet"], [JoinState.ADMITTED, ""]):
         assert [applicant.driver.passes(kind) for kind in (APPEND, REQUEST, REPLY)] == [False, True, True]
         applicant.answer(answer)
@@ -224,7 +224,7 @@ def test_until_it_is_admitted_a_node_takes_only_requests_and_replies(applicant):
     assert applicant.driver.admits is None
 
 
-def test_a_founder_that_gave_up_loses_its_filter_when_it_is_admitted(core):
+def test_node_that_abandoned_bootstrap_removes_its_message_filter_when_admitted(core):
     node = Newcomer(core, automatic=True)
     node.founders = ["b"]
     node.answer([JoinState.ADMITTED, ""])
@@ -232,7 +232,7 @@ def test_a_founder_that_gave_up_loses_its_filter_when_it_is_admitted(core):
     assert node.driver.admits is None
 
 
-def test_a_node_asks_once_it_is_believed_and_prefers_the_recorded_nodes_of_the_group(core):
+def test_node_asks_to_join_after_first_contact_and_prefers_the_groups_discovered_nodes(core):
     node = Newcomer(core, automatic=True, joined=True)
     node.record("b", groups=["g"])
     node.tick()
@@ -242,7 +242,7 @@ def test_a_node_asks_once_it_is_believed_and_prefers_the_recorded_nodes_of_the_g
     assert [driver.nodes for driver in node.drivers.values()] == [["b"], ["c"]]
 
 
-def test_a_node_asks_one_at_a_time_and_at_most_twice_in_a_timeout(applicant):
+def test_join_requests_are_sent_one_at_a_time_and_at_most_twice_per_timeout(applicant):
     answers = applicant.driver.answers
     applicant.answer([JoinState.WAITING, "not yet"])
     applicant.tick(TIMEOUT // 2 - 1)
@@ -255,19 +255,19 @@ def test_a_node_asks_one_at_a_time_and_at_most_twice_in_a_timeout(applicant):
 
 
 @pytest.mark.parametrize(("error", "text"), [(InvalidArgument("why"), "refuses: why"), (Unavailable("x"), "no leader")])
-def test_a_refusal_and_a_missing_leader_are_told_apart(applicant, error, text):
+def test_join_problem_distinguishes_a_refusal_from_a_missing_leader(applicant, error, text):
     applicant.answer(error)
     assert text in applicant.problem()
 
 
-def test_a_node_stops_after_twenty_answers_in_a_row_that_its_id_is_taken(applicant):
+def test_joining_node_stops_after_twenty_consecutive_responses_that_its_id_is_taken(applicant):
     for state in [*[JoinState.TAKEN] * 19, JoinState.WAITING, *[JoinState.TAKEN] * 19]:
         applicant.answer([state, "why"])
     with pytest.raises(WrongDirectory):
         applicant.answer([JoinState.TAKEN, "why"])
 
 
-def test_a_wait_is_logged_after_three_timeouts_and_once_for_each_reason(applicant, caplog):
+def test_waiting_to_join_is_logged_once_after_three_timeouts(applicant, caplog):
     for after, count in ((0, 0), (3 * TIMEOUT - 1, 0), (1, 1), (3 * TIMEOUT, 1)):
         applicant.tick(after)
         assert sum("waits to join" in each.message for each in caplog.records) == count

@@ -1,4 +1,4 @@
-"""`raftplug members recover` looks for a living quorum first."""
+"""`raftplug members recover` first looks for a running quorum, and refuses if it finds one."""
 
 import shutil
 
@@ -32,7 +32,7 @@ def files(site):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("source", ["option", "environment", "file"])
-def test_it_refuses_beside_a_quorum_and_changes_nothing(site, source):
+def test_recover_refuses_and_changes_nothing_while_a_quorum_runs(site, source):
     before, config = files(site), site.root / "raftplug.toml"
     config.write_text(f'[raftplug]\nredis = "{site.url}"')
     flags = {"option": ("--redis", site.url), "file": ("--config", str(config))}.get(source, ())
@@ -44,7 +44,7 @@ def test_it_refuses_beside_a_quorum_and_changes_nothing(site, source):
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("rest", ["killed", "a minority", "empty nodes", "forced", "no transport"])
-def test_it_recovers_soon_if_it_sees_no_quorum_or_is_forced(site, rest):
+def test_recover_succeeds_quickly_if_it_sees_no_quorum_or_is_forced(site, rest):
     for id in {"killed": ("n2", "n3"), "a minority": ("n2",), "empty nodes": ("n2", "n3")}.get(rest, ()):
         site.kill(id)
     if rest == "empty nodes":
@@ -61,7 +61,7 @@ def test_it_recovers_soon_if_it_sees_no_quorum_or_is_forced(site, rest):
 
 
 @pytest.mark.slow
-def test_the_configured_name_of_another_cluster_does_not_hide_the_quorum(tmp_path):
+def test_recover_finds_the_quorum_even_if_another_cluster_name_is_configured(tmp_path):
     with Deployment(tmp_path, cluster="prod") as site:
         site.start().client().propose("kept", 30)
         site.sleep(4)
@@ -70,7 +70,7 @@ def test_the_configured_name_of_another_cluster_does_not_hide_the_quorum(tmp_pat
         assert told.returncode == 2 and "(n2, n3 answered)" in told.stderr
 
 
-def test_a_second_survivor_is_not_recovered_beside_the_first(site):
+def test_recover_refuses_a_second_survivor_while_the_first_runs(site):
     site.kill("n2")
     site.kill("n3")
     assert recover(site, "--redis", site.url).returncode == 0
@@ -79,7 +79,7 @@ def test_a_second_survivor_is_not_recovered_beside_the_first(site):
 
 
 @pytest.mark.slow
-def test_a_quorum_of_a_group_on_other_nodes_counts(tmp_path):
+def test_recover_refuses_while_any_group_has_a_quorum_on_other_nodes(tmp_path):
     with Deployment(tmp_path, dict.fromkeys("ab", Ledger)) as site:
         site.start().client("a").propose("a", 30)
         site.start("n4", "n5", groups={"b": Ledger}).until(lambda: len(site.voters("b") or ()) == 5)
@@ -91,7 +91,7 @@ def test_a_quorum_of_a_group_on_other_nodes_counts(tmp_path):
 
 
 @pytest.mark.parametrize("lost", ["key file", "variable", pytest.param("server", marks=pytest.mark.slow)])
-def test_a_transport_that_cannot_be_used_prevents_no_recovery(tmp_path, lost):
+def test_recover_succeeds_if_the_transport_is_unusable(tmp_path, lost):
     with Deployment(tmp_path) as site:
         site.start().client().propose("kept", 30)
     url = "${LOST_WITH_THE_HOST}" if lost == "variable" else f"redis://127.0.0.1:{free_ports(1)[0]}"

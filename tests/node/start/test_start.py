@@ -1,4 +1,4 @@
-"""What a start tells `decide`, and what it makes of the verdict."""
+"""Unit tests for `StartupChecks`: what it passes to `decide`, which is mocked, and how it acts on the verdict."""
 
 from contextlib import nullcontext
 from types import SimpleNamespace as Fake
@@ -32,7 +32,7 @@ def decide(monkeypatch):
 
 
 def start(id="1", groups="a", records=(), is_complete=True, problems=(), **flags):
-    """Each look at its transport takes a quarter of a second."""
+    """Return a `StartupChecks` on a fake clock, where each poll of the transport takes a quarter of a second."""
     pauses = []
     cluster = Fake(directory=lambda: records, directory_is_complete=lambda: is_complete, problems=lambda: problems)
     cluster.wait, cluster.close, cluster.examine_server = bool, Mock(), Mock(side_effect=TransportError("unusable"))
@@ -58,7 +58,7 @@ def member(id="9", cluster_id=b"id", names=NAMES):
 
 
 @cases("flags", [{}, FOUNDS, {"join": True}, {"auto_join": True}])
-def test_a_new_directory_or_an_unlisted_group_needs_a_flag(tmp_path, flags):
+def test_new_directory_or_unlisted_group_needs_bootstrap_join_or_auto_join(tmp_path, flags):
     with nullcontext() if flags else pytest.raises(WrongDirectory):
         start(**flags).open(str(tmp_path)).close()
     with nullcontext() if flags else pytest.raises(InvalidArgument, match="has no group 'c'"):
@@ -74,7 +74,9 @@ def test_a_new_directory_or_an_unlisted_group_needs_a_flag(tmp_path, flags):
         ({"is_complete": True}, "decided", 0),
     ],
 )
-def test_nothing_is_founded_or_written_before_the_records_are_read(tmp_path, decide, options, error, seconds):
+def test_open_writes_nothing_while_it_waits_for_discovery_records_or_a_verdict(
+    tmp_path, decide, options, error, seconds
+):
     node, decide.return_value = start(**FOUNDS | {"is_complete": False} | options), Wait("decided")
     with pytest.raises(TransportError, match=error):
         node.open(str(tmp_path / "new"))
@@ -83,7 +85,7 @@ def test_nothing_is_founded_or_written_before_the_records_are_read(tmp_path, dec
 
 
 @cases("is_given", [False, True])
-def test_a_restart_is_judged_without_all_records_and_closes_only_its_own_transport(decide, is_given):
+def test_check_used_accepts_incomplete_records_and_closes_only_a_transport_it_opened(decide, is_given):
     cluster = (node := start(is_complete=False)).given
     node.given, decide.side_effect = cluster if is_given else None, [Wait("", True), Refuse("a copy")]
     with pytest.raises(WrongDirectory, match="a copy"):
@@ -94,7 +96,7 @@ def test_a_restart_is_judged_without_all_records_and_closes_only_its_own_transpo
 @cases(
     ("id", "has_entries", "stage"), [(NO_CLUSTER, 0, Stage.BLANK), (NO_CLUSTER, 1, Stage.USED), (NAMES, 0, Stage.USED)]
 )
-def test_a_directory_is_used_once_it_has_an_id_or_an_entry_and_is_judged_once(decide, id, has_entries, stage):
+def test_directory_counts_as_used_with_a_cluster_id_or_an_entry_and_is_checked_once(decide, id, has_entries, stage):
     node = start()
     for _ in range(2):
         node.check_used(used(id, has_entries), None, LastLocation(int))
@@ -102,7 +104,9 @@ def test_a_directory_is_used_once_it_has_an_id_or_an_entry_and_is_judged_once(de
 
 
 @cases(("is_same", "in_use", "place"), [(1, 1, Place.SAME), (0, 0, Place.MOVED), (0, 1, Place.MOVED_IN_USE)])
-def test_a_moved_directory_is_told_from_the_copy_of_a_running_one(decide, monkeypatch, is_same, in_use, place):
+def test_check_used_distinguishes_a_moved_directory_from_a_copy_of_a_running_one(
+    decide, monkeypatch, is_same, in_use, place
+):
     monkeypatch.setattr(startup_checks, "is_in_place", lambda _: is_same)
     monkeypatch.setattr(startup_checks, "was_in_use", lambda _: in_use)
     start().check_used(stored(), "path", LastLocation(int))
@@ -113,13 +117,13 @@ def test_a_moved_directory_is_told_from_the_copy_of_a_running_one(decide, monkey
     "change",
     [{}, {"peers": ""}, {"peers": "19"}, {"name": "prod"}, {"records": [member(cluster_id=b""), member(names=b"")]}],
 )
-def test_only_joining_strangers_without_a_name_is_warned_of(tmp_path, caplog, change):
+def test_join_warns_only_if_an_unnamed_cluster_has_none_of_the_configured_peers(tmp_path, caplog, change):
     start(**{"join": True, "peers": "12", "records": [member()]} | change).open(str(tmp_path)).close()
     assert ("none of its peers" in caplog.text) == (not change)
 
 
 @cases(("id", "peers", "warnings"), [("N", ["n", "m"], 1), ("N", ["n", "N"], 0), (1, ["1"], 0)])
-def test_only_an_id_that_misses_a_peer_by_its_case_is_warned_of(caplog, id, peers, warnings):
+def test_node_id_that_differs_from_a_peer_only_by_case_causes_a_warning(caplog, id, peers, warnings):
     start(id, peers=peers)
     assert caplog.text.count("case matters") == warnings
 
@@ -137,19 +141,21 @@ def test_only_an_id_that_misses_a_peer_by_its_case_is_warned_of(caplog, id, peer
         ({}, Restart(), {"c": "13"}, "", 0),
     ],
 )
-def test_peers_become_voters_only_on_a_founders_new_directory(caplog, flags, verdict, carried, voters, warnings):
+def test_create_groups_makes_peers_voters_only_when_bootstrapping_a_new_directory(
+    caplog, flags, verdict, carried, voters, warnings
+):
     node, storage = start(groups="ab", **flags), stored(**carried)
     node.verdict = verdict
     node.create_groups(storage)
     assert (codec.decode(storage.configuration("a"))[0], caplog.text.count("peers= differs")) == ([*voters], warnings)
 
 
-def test_a_founder_refuses_a_directory_of_other_groups():
+def test_bootstrap_refuses_a_directory_that_has_none_of_the_configured_groups():
     with pytest.raises(WrongDirectory, match="none of the given groups"):
         start(**FOUNDS).create_groups(stored(b="12"))
 
 
-def test_the_first_founded_group_is_needed_only_while_its_entries_lack_an_id():
+def test_first_group_is_required_only_while_it_has_entries_but_no_cluster_id():
     assert [first_group(each) for each in (stored(), stored(a=""), stored(a="", b="1"))] == ["", "a", "b"]
     for groups, id, has_entries in (("b", NO_CLUSTER, True), ("a", NAMES, True), ("a", NO_CLUSTER, False)):
         start(groups=groups).check_first(used(id, has_entries))

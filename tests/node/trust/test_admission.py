@@ -1,4 +1,4 @@
-"""Frames may be repeated and reordered: each takes effect at most once, and neither is a problem."""
+"""Frames may be duplicated and reordered: each takes effect at most once, and no problem is reported."""
 
 import random
 
@@ -52,7 +52,7 @@ def test_a_frame_is_admitted_once_in_any_order(world):
         assert not is_admitted(world, chance.choice(frames[order[chance.randint(0, place)]]))
 
 
-def test_a_known_header_admits_no_damaged_frame(world):
+def test_corrupt_or_misaddressed_frame_of_a_known_sender_is_refused(world):
     for keys in (KEYS, ()):
         world.restart("n1", keys=keys)
         client = sender(world, key=next(iter(keys), None))
@@ -98,7 +98,7 @@ def test_only_silent_clients_are_evicted_and_their_frames_stay_refused(world, mo
     assert not is_admitted(world, silent.encode("n1", ITEMS))
 
 
-def test_late_frames_from_before_a_restart_are_refused_and_no_problem(world):
+def test_late_frames_from_before_a_restart_are_refused_without_reporting_a_problem(world):
     frames = record(world, "n2", "n1")
     world.until(lambda: frames)
     old = decode_frame(frames[0])
@@ -109,7 +109,7 @@ def test_late_frames_from_before_a_restart_are_refused_and_no_problem(world):
     assert world.driver("n1").status()["problems"] == []
 
 
-def test_a_refusal_is_a_problem_for_less_than_ten_seconds(world):
+def test_frames_refused_problem_clears_within_ten_seconds(world):
     world.nodes["n1"].receive(b"garbage")
     assert [each["code"] for each in world.driver("n1").status()["problem_details"]] == ["frames_refused"]
     world.run(9_000)
@@ -117,7 +117,7 @@ def test_a_refusal_is_a_problem_for_less_than_ten_seconds(world):
     assert (status["problems"], status["metrics"]["refused"]) == ([], {"a frame that is too short": 1})
 
 
-def test_a_client_addresses_the_running_process_whatever_frame_came_last(world):
+def test_client_reaches_the_running_incarnation_after_a_frame_from_another_one(world):
     leader, client = world.leader(), world.client()
     world.result(world.ask(client, {"add": 1}))
     identity, network = world.storages[leader].identity, MemoryCluster(world.hub, "~network")

@@ -1,4 +1,4 @@
-"""Of one data directory only the latest life is believed, also by who has restarted since it was heard."""
+"""Nodes trust only the latest incarnation (start) of a peer's data directory, even after they restart themselves."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ OLDER = "a frame of an older or copied data directory of 'n1'"
 
 
 class World(many_groups.World):
-    """Three nodes with one group, and what they said."""
+    """Three nodes with one group.  `said` records every frame sent."""
 
     def __init__(self, core: Any) -> None:
         self.said: list[tuple[Any, Any, bytes]] = []
@@ -28,7 +28,7 @@ class World(many_groups.World):
         return super()._drop(source, target, message)
 
     def knows(self, id: str, other: str) -> tuple[int, int] | None:
-        """Boot and nonce of the life of `other` that the disk of `id` remembers."""
+        """Return the boot count and nonce of `other` that are stored on the disk of `id`."""
         found = [each for each in MemoryStorage(id, self.uuid, rows=self.copy(id)).heard if each.node == other]
         return (found[0].boot, found[0].nonce) if found else None
 
@@ -44,7 +44,7 @@ def world(core: Any) -> World:
     return world
 
 
-def test_the_disk_remembers_the_latest_life_of_every_other_node(world: World) -> None:
+def test_each_node_persists_the_latest_incarnation_of_its_peers(world: World) -> None:
     world.restart("n1")
     world.run(1_000)
     for id in ("n2", "n3"):
@@ -54,7 +54,7 @@ def test_the_disk_remembers_the_latest_life_of_every_other_node(world: World) ->
 
 
 @pytest.mark.slow_cases
-def test_a_restarted_node_is_heard_at_once(world: World) -> None:
+def test_frames_of_a_restarted_node_are_not_refused_as_outdated(world: World) -> None:
     for _ in range(3):
         world.restart("n1")
         world.run(1_000)
@@ -64,7 +64,7 @@ def test_a_restarted_node_is_heard_at_once(world: World) -> None:
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("restarted", [(), ("n2", "n3")])
-def test_an_older_file_is_refused_and_its_node_stops_with_the_error_that_says_what_to_do(
+def test_node_on_an_outdated_directory_is_refused_and_stops_suggesting_members_replace(
     world: World, restarted: tuple[str, ...]
 ) -> None:
     older = world.copy("n1")
@@ -85,9 +85,7 @@ def test_an_older_file_is_refused_and_its_node_stops_with_the_error_that_says_wh
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("restarted", [(), ("n2", "n3")])
-def test_of_a_directory_and_its_copy_the_one_that_was_started_first_stops(
-    world: World, restarted: tuple[str, ...]
-) -> None:
+def test_original_node_stops_when_a_copy_of_its_directory_is_started(world: World, restarted: tuple[str, ...]) -> None:
     original = world.nodes["n1"]
     world.restart("n1", world.copy("n1"))
     world.run(1_000)
@@ -102,7 +100,7 @@ def test_of_a_directory_and_its_copy_the_one_that_was_started_first_stops(
     assert world.result(world.propose("n1", 1, group=world.names[0])) == 1
 
 
-def test_a_copy_that_was_started_as_often_as_the_original_is_refused(world: World) -> None:
+def test_copied_directory_with_the_same_boot_count_as_the_original_is_refused(world: World) -> None:
     copy = world.copy("n1")
     world.restart("n1")
     world.run(1_000)
@@ -115,7 +113,7 @@ def test_a_copy_that_was_started_as_often_as_the_original_is_refused(world: Worl
 
 
 class SameInbox:
-    """The inbox of n1 for a second process: over a Redis both read all of it."""
+    """The inbox of n1 for a second process: with Redis, both processes read every message."""
 
     def __init__(self, said: list[tuple[Any, Any, bytes]]) -> None:
         self.said, self.read = said, len(said)
@@ -126,7 +124,7 @@ class SameInbox:
 
 
 @pytest.mark.slow_cases
-def test_an_old_frame_that_is_said_again_stops_nobody_who_lives_now(world: World) -> None:
+def test_replayed_frames_of_an_earlier_incarnation_are_refused_and_stop_no_node(world: World) -> None:
     before = [message for source, target, message in world.said if (source, target) == ("n1", "n2")]
     world.restart("n1")
     world.run(1_000)
@@ -141,7 +139,7 @@ def test_an_old_frame_that_is_said_again_stops_nobody_who_lives_now(world: World
     assert world.result(world.propose("n1", 1, group=world.names[0])) == 1
 
 
-def test_a_refused_frame_is_answered_once_and_to_its_own_life_only(world: World) -> None:
+def test_outdated_frame_gets_one_displaced_message_addressed_to_its_incarnation(world: World) -> None:
     old = [message for source, target, message in world.said if (source, target) == ("n1", "n2")][-1]
     world.restart("n1")
     world.run(1_000)
@@ -157,8 +155,8 @@ def test_a_refused_frame_is_answered_once_and_to_its_own_life_only(world: World)
 
 
 @pytest.mark.slow_cases
-def test_an_older_file_is_refused_however_often_it_was_started(world: World) -> None:
-    """A counter alone would be overtaken: by a supervisor that starts it again and again while no Redis is there."""
+def test_outdated_directory_is_refused_even_with_a_higher_boot_count(world: World) -> None:
+    """A boot counter alone would be overtaken if a supervisor restarted the node repeatedly while Redis is down."""
     older = world.copy("n1")
     for _ in range(3):
         world.restart("n1")
@@ -173,12 +171,12 @@ def test_an_older_file_is_refused_however_often_it_was_started(world: World) -> 
 
 
 @pytest.mark.slow
-def test_an_older_file_whose_first_frame_says_too_little_is_asked_and_refused(world: World) -> None:
+def test_outdated_directory_is_refused_even_if_its_first_frame_lacks_enough_history(world: World) -> None:
     older = world.copy("n1")
     for _ in range(3):
         world.restart("n1")
         world.run(1_000)
-    for _ in range(150):  # More than a first frame lists.
+    for _ in range(150):  # More boots than a first frame can list.
         MemoryStorage("n1", world.uuid, rows=older)
     world.cut.add(world.leader(world.names[0]))  # The answer to the other one is all that its frame holds.
     world.restart("n1", older)
@@ -187,7 +185,7 @@ def test_an_older_file_whose_first_frame_says_too_little_is_asked_and_refused(wo
 
 
 @pytest.mark.slow
-def test_who_was_not_heard_for_many_lives_and_whose_first_frames_are_lost_is_asked_and_believed(world: World) -> None:
+def test_node_that_restarted_many_times_during_a_partition_is_trusted_afterwards(world: World) -> None:
     world.cut.add("n1")
     for _ in range(150):
         for id in PEERS:
@@ -202,8 +200,8 @@ def test_who_was_not_heard_for_many_lives_and_whose_first_frames_are_lost_is_ask
 
 
 @pytest.mark.slow_cases
-def test_two_who_do_not_believe_each_other_do_not_go_on_about_it(world: World) -> None:
-    """Both directories are older than what the other one has heard."""
+def test_two_nodes_that_refuse_each_other_do_not_exchange_messages_endlessly(world: World) -> None:
+    """Each node's directory is older than the incarnation that the other node has seen."""
     older = {id: world.copy(id) for id in ("n1", "n2")}
     for id in ("n1", "n2", "n1", "n2"):
         world.restart(id)
@@ -220,10 +218,10 @@ def test_two_who_do_not_believe_each_other_do_not_go_on_about_it(world: World) -
     assert len([each for each in world.said if "n3" not in each]) < 20
 
 
-def test_a_follower_that_lost_what_it_acknowledged_is_reported_and_stops(
+def test_follower_that_lost_acknowledged_entries_is_reported_and_stops(
     world: World, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Its disk is as it was before: to the others that looks like a restart, and the leader sends it nothing more."""
+    """Its disk is rolled back.  To its peers that looks like a restart, and the leader would not resend the entries."""
     group = world.names[0]
     leader = world.leader(group)
     assert leader is not None

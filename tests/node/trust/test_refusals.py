@@ -1,4 +1,4 @@
-"""Which refused frames are a problem of the node."""
+"""Tests for `Refusals`: which refused frames a node reports as a problem."""
 
 import pytest
 
@@ -9,7 +9,7 @@ from raftplug.node.trust.refusals import Refusals
 @pytest.mark.parametrize(
     ("group", "seconds", "is_problem"), [("left", 4, False), ("left", 5, True), ("other", 0, True)]
 )
-def test_a_group_that_has_left_excuses_only_its_own_late_messages(group, seconds, is_problem):
+def test_stray_message_is_tolerated_only_briefly_and_only_for_a_group_the_node_left(group, seconds, is_problem):
     now = 0
     refusals = Refusals("n1", lambda: now)
     refusals.expect_strays("left")
