@@ -1,4 +1,4 @@
-"""Runs the transport's kit, and fails over under load, on each shape of Redis with each kind of access."""
+"""Runs the transport conformance checks and a failover under load, for each Redis topology and kind of access."""
 
 import argparse
 import contextlib

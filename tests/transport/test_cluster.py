@@ -1,4 +1,4 @@
-"""The transport contract's defaults, and the transport in memory."""
+"""Tests for the defaults of the transport base class `Cluster`, and for the in-memory transport."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ ONE, OTHER = bytes(15) + b"1", bytes(15) + b"2"
 
 
 class Plain(Cluster):
-    """The smallest transport: two methods, and an __init__ that forgets its base."""
+    """A minimal transport: the two required methods, and an __init__ that does not call its base class."""
 
     def __init__(self) -> None:
         self.sent: list[tuple[object, bytes]] = []
@@ -27,7 +27,7 @@ class Plain(Cluster):
         return []
 
 
-def test_two_methods_are_a_whole_transport() -> None:
+def test_cluster_subclass_needs_only_send_message_and_receive_messages() -> None:
     cluster = Plain()
     cluster.announce({"id": "n1", "cluster": "00"})
     cluster.register_leader("n1")
@@ -37,18 +37,18 @@ def test_two_methods_are_a_whole_transport() -> None:
     cluster.close()
 
 
-def test_the_default_wait_ends_by_itself_since_it_cannot_know_of_arrivals() -> None:
+def test_default_cluster_wait_returns_long_before_its_timeout() -> None:
     Plain().wait(3600)
 
 
-def test_a_transport_without_its_two_methods_says_which_to_override() -> None:
+def test_cluster_base_class_names_the_method_that_must_be_overridden() -> None:
     with pytest.raises(NotImplementedError, match="send_message"):
         Cluster().send_message("n1", b"")
     with pytest.raises(NotImplementedError, match="receive_messages"):
         Cluster().receive_messages()
 
 
-def test_messages_arrive_once_in_order_and_nowhere_else() -> None:
+def test_memory_cluster_delivers_messages_once_in_order_and_only_to_the_target() -> None:
     hub = MemoryHub()
     first, second, third = (MemoryCluster(hub, id, ONE) for id in ("n1", 2, "n3"))
     for number in range(100):
@@ -58,7 +58,7 @@ def test_messages_arrive_once_in_order_and_nowhere_else() -> None:
     assert third.receive_messages() == first.receive_messages() == []
 
 
-def test_a_message_is_the_bytes_of_the_moment_it_was_sent() -> None:
+def test_memory_cluster_copies_a_message_when_it_is_sent() -> None:
     hub = MemoryHub()
     first, second = MemoryCluster(hub, "n1", ONE), MemoryCluster(hub, "n2", ONE)
     message = bytearray(b"before")
@@ -67,13 +67,13 @@ def test_a_message_is_the_bytes_of_the_moment_it_was_sent() -> None:
     assert second.receive_messages() == [b"before"]
 
 
-def test_what_is_sent_to_nobody_is_lost_quietly() -> None:
+def test_memory_cluster_silently_drops_a_message_to_an_unknown_node() -> None:
     hub = MemoryHub()
     MemoryCluster(hub, "n1", ONE).send_message("n2", b"lost")
     assert MemoryCluster(hub, "n2", ONE).receive_messages() == []
 
 
-def test_nodes_of_different_clusters_do_not_meet_but_clients_are_reached_from_each() -> None:
+def test_memory_hub_isolates_nodes_of_different_clusters_but_shares_clients() -> None:
     hub = MemoryHub()
     ours, theirs = MemoryCluster(hub, "n1", ONE), MemoryCluster(hub, "n1", OTHER)
     client = MemoryCluster(hub, "~client")
@@ -87,7 +87,7 @@ def test_nodes_of_different_clusters_do_not_meet_but_clients_are_reached_from_ea
     assert client.receive_messages() == [b"from theirs", b"from ours"]
 
 
-def test_a_receiver_that_never_looks_costs_a_bounded_number_of_messages() -> None:
+def test_memory_inbox_is_bounded_by_inbox_messages() -> None:
     hub = MemoryHub(inbox_messages=10)
     first, second = MemoryCluster(hub, "n1", ONE), MemoryCluster(hub, "n2", ONE)
     for number in range(100):
@@ -95,7 +95,7 @@ def test_a_receiver_that_never_looks_costs_a_bounded_number_of_messages() -> Non
     assert second.receive_messages() == [b"%d" % number for number in range(10)]
 
 
-def test_a_test_can_lose_the_messages_it_chooses() -> None:
+def test_memory_hub_drop_filter_discards_matching_messages() -> None:
     hub = MemoryHub(drop=lambda source, target, message: message.endswith(b"5"))
     first, second = MemoryCluster(hub, "n1", ONE), MemoryCluster(hub, "n2", ONE)
     for number in range(10):
@@ -104,7 +104,7 @@ def test_a_test_can_lose_the_messages_it_chooses() -> None:
 
 
 @pytest.mark.parametrize("wakes", ["wake", "message"])
-def test_a_wait_of_an_hour_ends_when_there_is_something(wakes: str) -> None:
+def test_memory_cluster_wait_returns_on_wake_or_on_a_message(wakes: str) -> None:
     hub = MemoryHub()
     first, second = MemoryCluster(hub, "n1", ONE), MemoryCluster(hub, "n2", ONE)
     thread = threading.Thread(target=second.wait, args=(3600,))
@@ -117,13 +117,13 @@ def test_a_wait_of_an_hour_ends_when_there_is_something(wakes: str) -> None:
     assert not thread.is_alive()
 
 
-def test_a_wake_before_the_wait_is_not_lost() -> None:
+def test_memory_cluster_wake_before_wait_is_not_lost() -> None:
     cluster = MemoryCluster(MemoryHub(), "n1", ONE)
     cluster.wake()
     cluster.wait(3600)
 
 
-def test_no_message_is_lost_between_two_threads() -> None:
+def test_memory_cluster_loses_no_message_between_two_threads() -> None:
     hub = MemoryHub()
     first, second = MemoryCluster(hub, "n1", ONE), MemoryCluster(hub, "n2", ONE)
     received: list[bytes] = []
@@ -141,7 +141,7 @@ def test_no_message_is_lost_between_two_threads() -> None:
     assert received == [b"%d" % number for number in range(20_000)]
 
 
-def test_the_directory_holds_the_newest_record_of_each_until_it_closes() -> None:
+def test_memory_directory_has_each_nodes_newest_record_until_that_node_closes() -> None:
     hub = MemoryHub()
     first, second = MemoryCluster(hub, "n1", ONE), MemoryCluster(hub, "n2", ONE)
     first.announce({"id": "n1", "cluster": ONE.hex(), "leader": None})
@@ -153,7 +153,7 @@ def test_the_directory_holds_the_newest_record_of_each_until_it_closes() -> None
     assert [record["id"] for record in second.directory()] == ["n2"]
 
 
-def test_a_restarted_process_takes_its_inbox_over_and_the_old_one_cannot_close_it() -> None:
+def test_restarted_memory_cluster_gets_a_new_inbox_that_the_old_instance_cannot_close() -> None:
     hub = MemoryHub()
     old, sender = MemoryCluster(hub, "n1", ONE), MemoryCluster(hub, "n2", ONE)
     sender.send_message("n1", b"to the old one")
@@ -163,7 +163,7 @@ def test_a_restarted_process_takes_its_inbox_over_and_the_old_one_cannot_close_i
     assert new.receive_messages() == [b"to the new one"]
 
 
-def test_memory_urls_of_one_name_meet_and_others_do_not() -> None:
+def test_memory_urls_share_a_hub_only_if_their_names_are_equal() -> None:
     name = uuid.uuid4().hex
     first = open_memory(f"memory://{name}", own_id="n1", cluster=ONE, prefix="raftplug", settings=None)
     second = open_memory(f"memory://{name}", own_id="n2", cluster=ONE, prefix="raftplug", settings=None)

@@ -1,4 +1,4 @@
-"""What nodes and clients tell a transport that connects processes directly, and what they take from it."""
+"""The optional methods of a peer-to-peer transport: what nodes and clients pass to them, and `own_address`."""
 
 import contextlib
 
@@ -17,7 +17,7 @@ IDS = ["n1", "n2"]
 
 
 def direct(id, names):
-    """A transport, and what it was told, by method."""
+    """Return a transport, and a dict with the last argument of each of its optional methods."""
     made, told = _WithDefaults(default().open_cluster("memory://hints", own_id=id, cluster=names)), {}
     for name in ("set_members", "set_secrets", "believe", "on_peer_gone"):
         setattr(made, name, lambda value, name=name: told.update({name: value}))
@@ -26,7 +26,7 @@ def direct(id, names):
 
 
 @pytest.mark.slow
-def test_a_transport_learns_members_and_secrets_and_has_its_address_signed(tmp_path):
+def test_transport_receives_members_secrets_and_callbacks_and_its_address_is_signed(tmp_path):
     with contextlib.ExitStack() as stack:
         for id in IDS:
             made, node = direct(id, names_digest("default", IDS))
@@ -42,7 +42,7 @@ def test_a_transport_learns_members_and_secrets_and_has_its_address_signed(tmp_p
         assert not node["believe"]({**record, "address": "n3:7000"})
 
 
-def test_each_key_gives_a_secret_that_is_not_the_key():
+def test_set_secrets_gets_a_distinct_derived_secret_for_each_cluster_key():
     made, told = direct("~d", NO_CLUSTER)
     keys = cluster_keys([KEY, "l" * 32])
     with contextlib.closing(made):

@@ -1,4 +1,4 @@
-"""What an idle process asks of the Redis, and how it still notices a flush.  Only the test moves its clock."""
+"""The Redis commands of an idle `RedisStreams`, and how it still detects FLUSHALL.  The tests control its clock."""
 
 import contextlib
 import math
@@ -44,7 +44,7 @@ def site(redis_server, monkeypatch, request):
 
 
 @pytest.mark.parametrize("site", ["n1"], indirect=True)
-def test_a_node_notices_a_flush_within_half_an_election_timeout_by_one_command(site):
+def test_idle_node_detects_flushall_with_one_command_per_half_election_timeout(site):
     site.control.config_resetstat()
     site.pass_time(10, 5, 5)
     stats = site.control.info("commandstats")
@@ -55,7 +55,7 @@ def test_a_node_notices_a_flush_within_half_an_election_timeout_by_one_command(s
 
 
 @pytest.mark.parametrize("site", ["~client"], indirect=True)
-def test_an_idle_client_sleeps_through_its_read_and_notices_a_flush_before_its_first_retry(site):
+def test_idle_client_does_not_poll_but_detects_flushall_before_its_first_retry(site):
     assert site.end._housekeep_at > site.now + 50
     site.control.flushall()
     site.pass_time(20)

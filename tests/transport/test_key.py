@@ -1,4 +1,4 @@
-"""The cluster's key: who holds it is believed, everybody else changes nothing and is noticed."""
+"""The cluster key: its holders are trusted, and any other process has no effect and is reported."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ Start = Callable[..., raftplug.Node]
 
 @pytest.fixture
 def start(valkey_server: EmbeddedServer, tmp_path: Path) -> Iterator[Start]:
-    """A function that starts the node `id`, or starts it again, on one server; all end with the test."""
+    """Return a function that starts or restarts the node `id` on a shared server.  All nodes stop with the test."""
     with ExitStack() as stack:
 
         def start(id: str, key: Any = None, peers: tuple[str, ...] = PEERS, **more: Any) -> raftplug.Node:
@@ -85,7 +85,7 @@ def sender(key: Key | None = None) -> Sender:
     return Sender("n1", b"c" * 16, b"s" * 16, 1, 2, key)
 
 
-def test_a_frame_is_read_with_the_key_that_signed_it_and_with_no_other() -> None:
+def test_decode_frame_accepts_a_frame_only_with_the_key_that_signed_it() -> None:
     (old,), (new,) = cluster_keys(OLD), cluster_keys(NEW)
     data = sender(old).encode("n2", [(GROUP, KIND, b"body")])
     for keys in ((old,), (old, new), (new, old)):
@@ -99,7 +99,7 @@ def test_a_frame_is_read_with_the_key_that_signed_it_and_with_no_other() -> None
         decode_frame(sender().encode("n2", []), (old,))
 
 
-def test_no_bit_of_a_signed_frame_can_be_changed() -> None:
+def test_flipping_any_bit_of_a_signed_frame_is_detected() -> None:
     keys = cluster_keys(OLD)
     data = sender(keys[0]).encode("n2", [(GROUP, KIND, b"body")])
     for bit in range(8 * len(data)):
@@ -109,7 +109,7 @@ def test_no_bit_of_a_signed_frame_can_be_changed() -> None:
             decode_frame(bytes(changed), keys)
 
 
-def test_nothing_of_a_frame_is_parsed_before_its_signature_was_verified(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_decode_frame_verifies_the_signature_before_parsing(monkeypatch: pytest.MonkeyPatch) -> None:
     def parse(*_: Any) -> Any:
         raise AssertionError("parsed")
 
@@ -120,7 +120,7 @@ def test_nothing_of_a_frame_is_parsed_before_its_signature_was_verified(monkeypa
             decode_frame(sender(key).encode("n2", []), (old,))
 
 
-def test_a_record_is_believed_if_one_of_the_keys_signed_it_as_it_is() -> None:
+def test_is_authentic_accepts_only_an_unmodified_record_signed_by_one_of_the_keys() -> None:
     old, new = cluster_keys([OLD, NEW])
     record = {"id": "n1", "groups": ["g"], "leader": {"g": None}, "at": 5}
     signed = sign_record(record, [old])
@@ -174,13 +174,13 @@ def test_a_key_is_the_same_from_an_argument_a_file_or_the_environment(tmp_path: 
         (["x" * 16 + "|" + "y" * 16], r"not contain '\|'"),
     ],
 )
-def test_what_cannot_be_a_key_is_refused_and_never_repeated(given: Any, why: str) -> None:
+def test_invalid_cluster_key_is_rejected_without_echoing_it(given: Any, why: str) -> None:
     with pytest.raises(errors.InvalidArgument, match=why) as caught:
         cluster_keys(given)
     assert "xx" not in str(caught.value) and "short;" not in str(caught.value).replace("too short", "")
 
 
-def test_two_keys_with_a_wrong_separator_are_refused_at_once_wherever_they_stand(
+def test_keys_with_a_wrong_separator_are_rejected_by_node_client_and_cli(
     tmp_path: Path, start: Start, connect: Callable[..., raftplug.Client]
 ) -> None:
     other = "another-key-of-this-one"
@@ -206,14 +206,16 @@ def test_two_keys_with_a_wrong_separator_are_refused_at_once_wherever_they_stand
         (None, "No su"),
     ],
 )
-def test_a_file_without_a_key_is_named(tmp_path: Path, content: bytes | None, why: str) -> None:
+def test_error_for_an_invalid_or_missing_key_file_names_the_file(
+    tmp_path: Path, content: bytes | None, why: str
+) -> None:
     if content is not None:
         (tmp_path / "key").write_bytes(content)
     options = ("--redis", REFUSED_URL, "--key-file", str(tmp_path / "key"))
     refused(invoke("read", *options, "{}"), 2, str(tmp_path / "key"), why)
 
 
-def test_an_empty_variable_is_refused_rather_than_taken_for_no_key() -> None:
+def test_empty_key_environment_variable_is_an_error() -> None:
     refused(invoke("read", "--redis", REFUSED_URL, "{}", RAFTPLUG_CLUSTER_KEY=""), 2, VARIABLE, "token_hex")
 
 
@@ -234,7 +236,7 @@ def test_an_empty_variable_is_refused_rather_than_taken_for_no_key() -> None:
         "nats://far.example",
     ],
 )
-def test_without_a_key_a_redis_of_this_machine_will_do(url: str) -> None:
+def test_local_redis_and_other_transports_need_no_cluster_key(url: str) -> None:
     assert require_key(url, ()) == (not url.startswith(("memory", "nats")))
 
 
@@ -251,7 +253,7 @@ def test_without_a_key_a_redis_of_this_machine_will_do(url: str) -> None:
         "redis+cluster://localhost:7000,redis.example:7000",
     ],
 )
-def test_without_a_key_any_other_redis_is_refused_before_it_is_connected_to(
+def test_remote_redis_without_a_cluster_key_is_refused_before_connecting(
     url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def connect(*_: Any, **__: Any) -> Any:
@@ -269,7 +271,7 @@ def test_without_a_key_any_other_redis_is_refused_before_it_is_connected_to(
 
 
 @pytest.mark.slow
-def test_a_command_without_a_key_is_refused_in_one_line(tmp_path: Path) -> None:
+def test_commands_refuse_a_remote_redis_without_a_key_in_one_line(tmp_path: Path) -> None:
     options = ("--redis", "redis://192.0.2.1", "--group", "g")
     more = ("--id", "n1", "--peers", "n1", "--machine", "kv", "--data-dir", str(tmp_path / "n1"), "--bootstrap")
     refused(run("node", *options, *more, offline=True), 2, "needs a cluster key", VARIABLE, "--key-file", "token_hex")
@@ -278,7 +280,7 @@ def test_a_command_without_a_key_is_refused_in_one_line(tmp_path: Path) -> None:
 
 
 class Mover(raftplug.Cluster):
-    """A transport of somebody's own that reaches nobody."""
+    """A third-party transport that delivers nothing."""
 
     def __init__(self, url: str = "", **options: Any) -> None:
         self.options = options
@@ -295,7 +297,7 @@ class GivesMover:
         return {"nats": Mover}
 
 
-def test_a_node_over_another_transport_without_a_key_says_so(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_node_without_a_key_warns_on_a_third_party_transport(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     plugins = Plugins()
     plugins.register(GivesMover())
     options: Any = {"peers": ["n1"], "state_machine": Sum(), "bootstrap": True, "plugins": plugins}
@@ -316,7 +318,7 @@ def test_a_node_over_another_transport_without_a_key_says_so(tmp_path: Path, cap
         assert all("secrets.token_hex" in text and VARIABLE in text for text in lines)
 
 
-def test_a_node_that_runs_without_a_key_says_so_once(start: Start, caplog: pytest.LogCaptureFixture) -> None:
+def test_node_without_a_key_on_a_local_redis_logs_that_once(start: Start, caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level(logging.INFO, "raftplug"):
         start("n1", peers=("n1",))
         start("n2", key=OLD, peers=("n2",), group="other")
@@ -327,7 +329,9 @@ def test_a_node_that_runs_without_a_key_says_so_once(start: Start, caplog: pytes
 
 
 @pytest.mark.slow
-def test_nodes_and_clients_with_the_same_key_agree(start: Start, connect: Callable[..., raftplug.Client]) -> None:
+def test_cluster_works_when_nodes_and_clients_share_the_key(
+    start: Start, connect: Callable[..., raftplug.Client]
+) -> None:
     nodes = [start(id, OLD) for id in PEERS]
     for number, node in enumerate(nodes):
         assert node.propose(1).result(timeout=30) == number + 1
@@ -340,7 +344,7 @@ def test_nodes_and_clients_with_the_same_key_agree(start: Start, connect: Callab
 
 
 @pytest.mark.slow
-def test_the_key_of_the_environment_is_taken(
+def test_node_and_client_read_the_key_from_the_environment(
     start: Start, connect: Callable[..., raftplug.Client], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv(VARIABLE, OLD)
@@ -352,7 +356,7 @@ def test_the_key_of_the_environment_is_taken(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("other", [NEW, None], ids=["another key", "no key"])
-def test_a_node_that_has_not_the_key_changes_nothing_and_is_noticed(start: Start, other: Any) -> None:
+def test_node_with_a_wrong_or_missing_key_is_reported_and_has_no_effect(start: Start, other: Any) -> None:
     two = [start("n1", OLD), start("n2", OLD)]
     assert two[0].propose(1).result(timeout=30) == 1
     term, first = leader(*two).status()["term"], leader(*two).id
@@ -370,7 +374,7 @@ def test_a_node_that_has_not_the_key_changes_nothing_and_is_noticed(start: Start
 
 @pytest.mark.slow
 @pytest.mark.parametrize("other", [NEW, None], ids=["another key", "no key"])
-def test_a_node_that_has_not_the_key_campaigns_without_effect(core: Any, other: Any) -> None:
+def test_node_with_a_wrong_or_missing_key_campaigns_without_effect(core: Any, other: Any) -> None:
     world = World(core)
     for id, key in zip(IDS, (OLD, OLD, other), strict=True):
         world.restart(id, keys=cluster_keys(key))
@@ -384,7 +388,9 @@ def test_a_node_that_has_not_the_key_campaigns_without_effect(core: Any, other: 
     assert (world.leader(), world.raft(leader).term, world.raft("n3").commit) == (leader, term, 0)
 
 
-def test_a_key_is_rotated_while_the_cluster_works(start: Start, connect: Callable[..., raftplug.Client]) -> None:
+def test_cluster_stays_available_during_a_key_rotation_by_rolling_restarts(
+    start: Start, connect: Callable[..., raftplug.Client]
+) -> None:
     nodes = {id: start(id, OLD) for id in PEERS}
     count = 0
     for step in ([OLD, NEW], [NEW, OLD], NEW):
@@ -402,7 +408,7 @@ def test_a_key_is_rotated_while_the_cluster_works(start: Start, connect: Callabl
 
 
 @pytest.mark.slow
-def test_a_client_that_has_not_the_key_is_told_at_once(
+def test_client_with_a_wrong_or_missing_key_fails_without_waiting_for_its_timeout(
     start: Start, connect: Callable[..., raftplug.Client], valkey_server: EmbeddedServer, tmp_path: Path
 ) -> None:
     node = start("n1", OLD, peers=("n1",))
@@ -419,7 +425,7 @@ def test_a_client_that_has_not_the_key_is_told_at_once(
     refused(invoke("status", *options, "--key-file", str(key_file)), 2, "another cluster key")
 
 
-def test_a_client_with_a_key_is_told_that_the_nodes_have_none(
+def test_client_with_a_key_gets_an_error_if_the_nodes_have_none(
     start: Start, connect: Callable[..., raftplug.Client]
 ) -> None:
     assert start("n1", peers=("n1",)).propose(1).result(timeout=30) == 1
@@ -428,12 +434,12 @@ def test_a_client_with_a_key_is_told_that_the_nodes_have_none(
 
 
 @pytest.mark.slow
-def test_records_that_others_wrote_mislead_no_client_and_no_node_that_joins(
+def test_unsigned_discovery_records_mislead_neither_clients_nor_joining_nodes(
     start: Start, connect: Callable[..., raftplug.Client], valkey_server: EmbeddedServer
 ) -> None:
     first = start("n1", OLD, peers=("n1",))
     assert first.propose(1).result(timeout=30) == 1
-    # Another cluster of the same name, without the key: two that are indistinguishable, were it believed.
+    # A cluster with the same name but no key.  If its record were trusted, the two would be indistinguishable.
     stranger = start("n2", None, peers=("n2",))
     assert stranger.propose(5).result(timeout=30) == 5
     assert connect(OLD).read(None) == 1
@@ -443,7 +449,7 @@ def test_records_that_others_wrote_mislead_no_client_and_no_node_that_joins(
 
 
 @pytest.mark.slow
-def test_a_node_that_joins_without_the_key_is_told(start: Start) -> None:
+def test_joining_without_the_cluster_key_raises_an_error_that_names_the_cause(start: Start) -> None:
     assert start("n1", OLD, peers=("n1",)).propose(1).result(timeout=30) == 1
     with pytest.raises(errors.Unavailable, match="have a cluster key"):
         start("n2", peers=(), bootstrap=False, join=True)
@@ -471,7 +477,7 @@ def test_doctor_says_that_a_key_is_missing() -> None:
     assert "needs a cluster key" in done.stdout
 
 
-def test_the_name_of_a_key_file_in_place_of_the_key_gets_a_warning(tmp_path: Path, caplog: Any) -> None:
+def test_key_that_is_the_path_of_an_existing_file_causes_a_warning(tmp_path: Path, caplog: Any) -> None:
     file = tmp_path / "cluster.key"
     assert cluster_keys(environ={VARIABLE: str(file)}) and not caplog.records
     file.write_text("0123456789abcdef")

@@ -1,4 +1,7 @@
-"""Reads that are queued on a distant server deliver what one XREAD at a time would."""
+"""For a distant server, the transport pipelines XREADGROUP commands; they deliver the same frames as XREAD would.
+
+The fixture `site` makes every server count as distant.
+"""
 
 import contextlib
 import math
@@ -61,7 +64,7 @@ def site(redis_server, monkeypatch, request):
 
 
 @pytest.mark.slow
-def test_frames_leave_the_server_without_a_further_request(site):
+def test_server_delivers_frames_to_queued_reads_without_a_further_request(site):
     site.open()
     site.until(site.groups)
     frames = [site.send() for _ in range(3)]
@@ -71,7 +74,7 @@ def test_frames_leave_the_server_without_a_further_request(site):
 
 
 @pytest.mark.slow
-def test_lost_connections_and_groups_lose_and_repeat_no_frame(site):
+def test_losing_connections_and_consumer_groups_neither_loses_nor_repeats_frames(site):
     site.open()
     chance = random.Random(1)
     for _ in range(6):
@@ -86,7 +89,7 @@ def test_lost_connections_and_groups_lose_and_repeat_no_frame(site):
 
 
 @pytest.mark.slow
-def test_a_flush_is_followed_by_a_new_group(site):
+def test_consumer_group_is_recreated_after_flushall(site):
     end = site.open()
     site.until(site.groups)
     site.control.flushall()
@@ -96,7 +99,7 @@ def test_a_flush_is_followed_by_a_new_group(site):
 
 
 @pytest.mark.slow
-def test_a_twin_takes_no_frame_away(site):
+def test_two_processes_with_the_same_id_both_receive_every_frame(site):
     site.open()
     site.until(site.groups)
     site.open()
@@ -105,14 +108,14 @@ def test_a_twin_takes_no_frame_away(site):
 
 
 @pytest.mark.slow
-def test_the_group_of_a_killed_predecessor_is_removed(site):
+def test_consumer_group_of_a_killed_predecessor_is_removed(site):
     site.control.xgroup_create(INBOX, "left", mkstream=True)
     site.open()
     assert len(site.until(lambda: b"left" not in site.groups() and site.groups())) == 1
 
 
 @pytest.mark.slow
-def test_a_server_that_proves_near_loses_its_group(site, monkeypatch):
+def test_consumer_group_is_removed_when_the_server_turns_out_to_be_near(site, monkeypatch):
     end = site.open()
     site.until(site.groups)
     monkeypatch.setattr(reads, "DISTANT_S", math.inf)
@@ -124,7 +127,7 @@ def test_a_server_that_proves_near_loses_its_group(site, monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("right", ["-xgroup", "-xreadgroup"])
-def test_a_missing_right_is_tried_once_and_is_no_problem(site, right):
+def test_missing_acl_permission_is_tried_once_and_not_reported_as_a_problem(site, right):
     site.control.execute_command("ACL", "SETUSER", "old", "on", ">x", "~*", "+@all", right)
     site.url = site.url.replace("//", "//old:x@")
     end = site.open()
@@ -137,7 +140,7 @@ def test_a_missing_right_is_tried_once_and_is_no_problem(site, right):
 
 
 @pytest.mark.slow
-def test_a_right_that_is_granted_later_is_used(site, monkeypatch):
+def test_acl_permission_granted_later_enables_queued_reads(site, monkeypatch):
     monkeypatch.setattr(reads, "_DENIED_S", 0.05, raising=False)
     site.control.execute_command("ACL", "SETUSER", "default", "-xgroup")
     site.open()
@@ -147,7 +150,7 @@ def test_a_right_that_is_granted_later_is_used(site, monkeypatch):
 
 
 @pytest.mark.slow
-def test_a_connection_that_is_lost_before_its_first_queued_read_does_not_end_queuing(site):
+def test_queued_reads_resume_if_the_connection_is_lost_before_the_first_one(site):
     site.open()
     before = site.until(site.groups)
     site.control.client_kill_filter(_type="normal", skipme=True)
@@ -155,7 +158,7 @@ def test_a_connection_that_is_lost_before_its_first_queued_read_does_not_end_que
     site.arrive([site.send()])
 
 
-def test_the_reported_round_trip_is_the_last_one_and_not_the_shortest(site):
+def test_round_trips_reports_the_latest_measurement_and_not_the_shortest(site):
     end = site.open()
     site.until(end.round_trips)
     link = end._connections.writer(end._directory.key)

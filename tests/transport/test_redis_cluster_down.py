@@ -12,7 +12,7 @@ from support.waiting import wait_until
 
 @pytest.mark.slow
 @pytest.mark.skipif(shapes.BINARY is None, reason="needs a real server")
-def test_a_refused_read_of_the_directory_is_repeated_over_a_connection_that_is_open_already(tmp_path):
+def test_clusterdown_error_lets_the_directory_read_be_retried_on_the_same_connection(tmp_path):
     with shapes.Cluster(tmp_path) as shape, closing(RedisStreams(shape.url, own_id="~c", cluster=bytes(16))) as client:
         wait_until(lambda: client.directory() or client.wait(0.01) or client.directory_is_complete(), "it is read")
         directory, later = client._directory, client._clock() + 1

@@ -1,4 +1,4 @@
-"""The directory's stream stays short, and shows every reader what the whole stream would."""
+"""Compaction keeps the Redis stream of discovery records (the directory) short, without changing what readers see."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def prefix(redis_server: EmbeddedServer, monkeypatch: pytest.MonkeyPatch) -> Ite
 
 
 @pytest.mark.slow_cases
-def test_the_stream_keeps_the_last_entry_of_each_process_and_little_else(prefix: Prefix) -> None:
+def test_compaction_keeps_the_last_record_of_each_process_and_trims_the_rest(prefix: Prefix) -> None:
     prefix.add("killed", ahead_s=-60)
     prefix.add("stopped")
     prefix.add("stopped", gone=True)
@@ -74,7 +74,7 @@ def test_the_stream_keeps_the_last_entry_of_each_process_and_little_else(prefix:
 
 
 @pytest.mark.slow
-def test_a_copied_record_expires_ten_minutes_after_its_original(prefix: Prefix) -> None:
+def test_record_copied_by_compaction_expires_ten_minutes_after_its_original(prefix: Prefix) -> None:
     prefix.add("killed", ahead_s=-400)
     prefix.age()
     assert "killed" in {record["id"] for record in prefix.node.directory()}
@@ -85,7 +85,7 @@ def test_a_copied_record_expires_ten_minutes_after_its_original(prefix: Prefix) 
 
 
 @pytest.mark.slow_cases
-def test_a_record_supersedes_none_of_another_key(prefix: Prefix) -> None:
+def test_compaction_keeps_a_nodes_record_for_each_cluster_key(prefix: Prefix) -> None:
     prefix.add("killed")
     prefix.add("killed", key=7)
     prefix.age()
@@ -93,7 +93,7 @@ def test_a_record_supersedes_none_of_another_key(prefix: Prefix) -> None:
 
 
 @pytest.mark.slow_cases
-def test_a_write_during_a_compaction_is_not_hidden_and_loses_no_record(
+def test_write_during_compaction_is_not_superseded_and_no_record_is_lost(
     prefix: Prefix, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     scanned = Compaction.scanned

@@ -13,7 +13,7 @@ from raftplug.transport.redis.url import parse
 from support import servers
 
 start_server = servers.start_server
-PASSWORD = "s3cret" * 40  # Longer than what a Redis repeats.
+PASSWORD = "s3cret" * 40  # Longer than the part that Redis echoes in an error.
 
 
 def failure(url):
@@ -40,7 +40,7 @@ def test_a_server_without_hello_or_auth_does_not_put_the_password_into_an_error(
 
 
 @pytest.mark.parametrize("word", ["ERR", "NOPERM", "DENIED"])
-def test_a_proxy_that_repeats_a_part_of_the_password_is_cut_short(word):
+def test_error_omits_a_part_of_the_password_that_a_proxy_echoes(word):
     with contextlib.closing(servers.TcpServer(f"-{word} bad token {PASSWORD[:20]}\r\n".encode())) as proxy:
         assert "bad token" in failure(f"redis://:{PASSWORD}@127.0.0.1:{proxy.port}")
 
@@ -51,7 +51,7 @@ def test_the_repr_of_a_target_or_parsed_url_has_no_password():
 
 
 @pytest.mark.parametrize("level", ["none", "optional", "required"])
-def test_celerys_spelling_of_ssl_cert_reqs_means_the_same(level):
+def test_ssl_cert_reqs_accepts_celerys_spelling(level):
     assert parse(f"rediss://h?ssl_cert_reqs=CERT_{level.upper()}") == parse(f"rediss://h?ssl_cert_reqs={level}")
 
 

@@ -29,7 +29,7 @@ WAYS = {
 
 
 def configured(directory, line=None):
-    """The URL as a command gets it."""
+    """Return the URL as a CLI command would receive it from the configuration file."""
     if line:
         (directory / "toml").write_text(f"[raftplug]\n{line}\n")
     command = click.command("any")(options.redis(lambda url: url))
@@ -63,7 +63,7 @@ def rotate(request, valkey_server, tmp_path):
 
 
 @pytest.mark.slow_cases
-def test_a_node_and_the_clients_of_its_services_follow_a_rotation(rotate, tmp_path):
+def test_node_and_its_clients_pick_up_a_rotated_redis_password(rotate, tmp_path):
     where = {"url": configured(tmp_path), "data_dir": tmp_path / "n1"}
     with (
         Node("n1", peers=["n1"], bootstrap=True, groups={"default": servers.Sum()}, **where) as node,
@@ -77,7 +77,7 @@ def test_a_node_and_the_clients_of_its_services_follow_a_rotation(rotate, tmp_pa
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("name", ["secret", "toml"])
-def test_a_file_that_is_early_or_damaged_loses_nothing(rotate, tmp_path, name):
+def test_login_keeps_working_credentials_if_their_file_is_premature_truncated_or_missing(rotate, tmp_path, name):
     url, file = configured(tmp_path), tmp_path / name
     rotate("second")
     assert user_of(url) == "u"
@@ -103,7 +103,7 @@ def test_each_server_gets_only_its_own_credentials(tmp_path, caplog):
 
 @pytest.mark.parametrize("way", ["password", "option", "whole URL", "redis_file"])
 @pytest.mark.parametrize("is_missing", [False, True])
-def test_an_empty_or_missing_file_is_named_as_such(tmp_path, caplog, way, is_missing):
+def test_empty_or_missing_credentials_file_is_logged_and_the_old_password_is_kept(tmp_path, caplog, way, is_missing):
     line, secret = (text.replace("PLACE", "localhost:1") for text in WAYS[way])
     file = tmp_path / "secret"
     file.write_bytes(secret.encode())
@@ -130,7 +130,7 @@ def test_the_password_of_the_sentinels_is_rotated_too(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("error", [*map(reply_text, ("WRONGPASS", "NOAUTH", "ERR token expired", "LOADING")), REFUSED])
-def test_only_refused_logins_back_off_and_new_credentials_do_not_wait(tmp_path, monkeypatch, error):
+def test_only_refused_logins_back_off_and_new_credentials_are_tried_immediately(tmp_path, monkeypatch, error):
     (tmp_path / "secret").write_text("old")
     own = login.Login(parse(configured(tmp_path, 'url = "redis://:${file:secret}@localhost:1"')), "arguments")
     attempts, now = [], 0
@@ -167,7 +167,7 @@ def test_only_refused_logins_back_off_and_new_credentials_do_not_wait(tmp_path, 
         ("DNS:localhost", "localhost,127.0.0.1", "127.0.0.1", True, False),
     ],
 )
-def test_only_a_redirect_to_an_address_may_show_the_certificate_of_the_urls_host(
+def test_certificate_of_the_urls_host_is_accepted_only_for_a_redirect_to_an_ip_address(
     tmp_path, certified, in_url, redirect, is_trusted, connects
 ):
     with shapes.Single(tmp_path, "tls") as shape:

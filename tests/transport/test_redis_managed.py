@@ -1,4 +1,4 @@
-"""Servers that are restricted or shared: what `doctor` says of them, and that eviction loses nothing."""
+"""Restricted or shared Redis servers: what `raftplug doctor` reports, and that key eviction loses no write."""
 
 import contextlib
 import json
@@ -42,7 +42,7 @@ def impatient(monkeypatch):
     ],
 )
 @pytest.mark.usefixtures("impatient")
-def test_doctor_fails_where_no_node_can_run(start_server, arguments, text):
+def test_doctor_fails_on_a_redis_that_cannot_support_a_node(start_server, arguments, text):
     words = [str(start_server().port) if word == "PRIMARY" else word for word in arguments.split()]
     code, checks = doctor(start_server(*words).url)
     assert code == 1
@@ -74,7 +74,7 @@ def test_doctor_fails_without_blocking_reads(start_server, monkeypatch, words):
         ("--proto-max-bulk-len 1mb", {"large frames": "XADD of 1638400 bytes"}),
     ],
 )
-def test_doctor_notes_what_is_optional_and_leaves_no_key(start_server, arguments, expected):
+def test_doctor_notes_missing_optional_features_and_leaves_no_redis_key(start_server, arguments, expected):
     url = start_server(*arguments.split()).url
     assert doctor(url) == (0, {name: f"note unavailable: {text}" for name, text in expected.items()})
     with redis.Redis.from_url(url) as control:
@@ -83,7 +83,7 @@ def test_doctor_notes_what_is_optional_and_leaves_no_key(start_server, arguments
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", [shapes.Single, shapes.Sentinel, pytest.param(shapes.Cluster, marks=pytest.mark.slow)])
-def test_doctor_misses_nothing_in_the_documented_acl_and_accepts_the_former(tmp_path, kind):
+def test_doctor_accepts_the_documented_acl_and_notes_what_the_older_acl_lacks(tmp_path, kind):
     with kind(tmp_path, "acl") as shape:
         assert doctor(shape.url) == (0, {"redis version": "note not known"})
         former = shapes.ACL.partition("+xreadgroup")[0].replace("PASSWORD", "us3r")
@@ -102,8 +102,8 @@ def test_doctor_finds_one_full_server_of_a_redis_cluster(start_redis_cluster):
 
 @pytest.mark.parametrize("policy", ["allkeys-lru", "volatile-ttl"])
 @pytest.mark.slow
-def test_writes_take_effect_once_on_a_full_cache(start_server, tmp_path, policy):
-    """With volatile-ttl, the keys of raftplug are the first to go."""
+def test_writes_take_effect_exactly_once_while_redis_evicts_keys(start_server, tmp_path, policy):
+    """With volatile-ttl, raftplug's keys are evicted first."""
     url, peers = start_server("--maxmemory", "16mb", "--maxmemory-policy", policy).url, ["n1", "n2", "n3"]
     with contextlib.ExitStack() as stack:
         cache = stack.enter_context(redis.Redis.from_url(url))
@@ -130,7 +130,7 @@ def test_writes_take_effect_once_on_a_full_cache(start_server, tmp_path, policy)
         ("right", "~other:*", "~raftplug:*"),
     ],
 )
-def test_doctor_advises_the_remedy_of_a_refusal(start_server, tmp_path, password, rights, advice):
+def test_doctor_suggests_a_remedy_for_a_refused_login_or_permission(start_server, tmp_path, password, rights, advice):
     server, file = start_server(), tmp_path / "secret"
     with redis.Redis.from_url(server.url) as control:
         control.execute_command("ACL", "SETUSER", "u", "on", ">right", "+@all", *rights.split())
@@ -141,6 +141,6 @@ def test_doctor_advises_the_remedy_of_a_refusal(start_server, tmp_path, password
 
 
 @pytest.mark.slow
-def test_doctor_calls_fakeredis_by_its_name():
+def test_doctor_identifies_fakeredis_in_the_version_check():
     with EmbeddedServer(binary="fakeredis") as server:
         assert doctor(server.url)[1]["redis version"] == f"note {server.version}"

@@ -1,4 +1,4 @@
-"""A node whose subscription has ended is reported, and nothing that happens to the server reports a live one."""
+"""Failure detection by pub/sub: a node whose subscription ends is reported as gone, and server faults report nobody."""
 
 import contextlib
 import logging
@@ -25,7 +25,7 @@ RIGHTS = ("&raftplug:*", "+subscribe", "+pubsub|numsub")
 
 
 class Nodes(contextlib.ExitStack):
-    """Transports, of which the first watches "b"."""
+    """A set of transports.  The first one watches the peer "b"."""
 
     def __init__(self):
         super().__init__()
@@ -74,12 +74,12 @@ def single(tmp_path):
 @pytest.mark.parametrize(
     ("counts", "reports"), [("00000", 0), ("100", 0), ("1001001", 0), ("1000000", 1), ("10001000", 2)]
 )
-def test_only_a_lasting_change_to_absent_is_reported_and_once(counts, reports):
+def test_sightings_reports_a_peer_once_and_only_after_a_lasting_absence(counts, reports):
     sightings = Sightings(grace_s=2)
     assert sum(len(sightings.take({"b": int(count)}, at, at)) for at, count in enumerate(counts)) == reports
 
 
-def test_a_peer_that_restarts_without_a_subscription_is_neither_reported_nor_sought_for_ever():
+def test_peer_that_restarts_without_a_subscription_is_not_reported_or_polled_forever():
     sightings = Sightings(grace_s=0.01)
     sightings.take({"b": 1}, 0, 0)
     sightings.search(["b"], 1)
@@ -100,7 +100,7 @@ def test_a_peer_that_restarts_without_a_subscription_is_neither_reported_nor_sou
         pytest.param(shapes.Cluster, "plain", "", marks=pytest.mark.slow),
     ],
 )
-def test_the_end_of_a_node_is_reported_and_that_of_its_server_is_not(tmp_path, nodes, monkeypatch, kind, access, query):
+def test_closed_peer_is_reported_as_gone_but_a_redis_failover_is_not(tmp_path, nodes, monkeypatch, kind, access, query):
     monkeypatch.setattr(shapes, "ACL", " ".join([shapes.ACL, *(each for each in RIGHTS if each not in shapes.ACL)]))
     with kind(tmp_path, access) as shape:
         _, peer = (nodes.open(shape.url + query, id) for id in "ab")
@@ -115,7 +115,7 @@ def test_the_end_of_a_node_is_reported_and_that_of_its_server_is_not(tmp_path, n
         nodes.until(lambda: nodes.gone == ["b"])
 
 
-def test_a_killed_subscription_is_replaced_without_the_owner(single, nodes, monkeypatch):
+def test_killed_subscription_is_renewed_in_the_background(single, nodes, monkeypatch):
     monkeypatch.setattr(presence, "_GRACE_S", 60.0)
     for id in "ab":
         nodes.open(single.url, id)
@@ -126,14 +126,14 @@ def test_a_killed_subscription_is_replaced_without_the_owner(single, nodes, monk
 
 
 @pytest.mark.parametrize("old", range(16))
-def test_only_the_newest_subscription_counts(old):
+def test_sightings_considers_only_a_peers_newest_subscription(old):
     stale, live, next_one = (1 << (old + each) % 16 for each in range(3))
     for left, gone in ((stale, ["b"]), (live, []), (stale | next_one, [])):
         sightings = Sightings(grace_s=1)
         assert [sightings.take({"b": each}, at, at) for at, each in enumerate([stale | live, left, left])][-1] == gone
 
 
-def test_a_subscription_that_the_network_has_dropped_hides_no_end(single, nodes):
+def test_stale_subscription_does_not_hide_that_a_peer_is_gone(single, nodes):
     _, peer = (nodes.open(single.url, id) for id in "ab")
     nodes.see()
     with single.primary.admin.pubsub() as stale:
@@ -149,7 +149,7 @@ def test_a_subscription_that_the_network_has_dropped_hides_no_end(single, nodes)
         nodes.until(lambda: nodes.gone == ["b"])
 
 
-def test_rights_that_are_granted_later_reach_running_nodes(single, nodes, monkeypatch, caplog):
+def test_running_nodes_use_pubsub_permissions_that_are_granted_later(single, nodes, monkeypatch, caplog):
     monkeypatch.setattr(presence, "_REFUSED_S", 0.05, raising=False)
     caplog.set_level(logging.DEBUG, "raftplug")
     single.primary.ask("ACL", "SETUSER", "default", "resetchannels")
@@ -163,7 +163,7 @@ def test_rights_that_are_granted_later_reach_running_nodes(single, nodes, monkey
 
 @pytest.mark.slow
 @pytest.mark.parametrize("access", ["plain", "acl", "tls"])
-def test_subscriptions_give_way_on_a_full_server_and_return(tmp_path, nodes, monkeypatch, access):
+def test_subscriptions_are_released_at_maxclients_and_renewed_when_there_is_room(tmp_path, nodes, monkeypatch, access):
     for name in ("_FIRST_REVIEW_S", "_REVIEW_S", "_REFUSED_S"):
         monkeypatch.setattr(presence, name, 0.3, raising=False)
     with shapes.Single(tmp_path, access) as shape:
@@ -179,7 +179,7 @@ def test_subscriptions_give_way_on_a_full_server_and_return(tmp_path, nodes, mon
         nodes.until(lambda: len(shape.primary.ask("PUBSUB", "CHANNELS")) == 3)
 
 
-def test_a_node_that_is_locked_out_gives_up_its_subscription_at_once(single, nodes, monkeypatch):
+def test_node_locked_out_by_maxclients_releases_its_subscription_to_reconnect(single, nodes, monkeypatch):
     monkeypatch.setattr(presence, "_FIRST_REVIEW_S", 3600.0, raising=False)
     admin, made = single.primary.admin, nodes.open(single.url, "a")
     nodes.until(lambda: admin.pubsub_channels() and b"flags=b" in admin.client_list())
@@ -188,7 +188,7 @@ def test_a_node_that_is_locked_out_gives_up_its_subscription_at_once(single, nod
     nodes.until(lambda: not admin.pubsub_channels() and len(made._connections.by_fd) == 2 and not made.problems())
 
 
-def test_a_namesake_in_another_database_hides_no_end(single, nodes):
+def test_node_with_the_same_id_in_another_database_does_not_hide_that_a_peer_is_gone(single, nodes):
     _, peer = (nodes.open(single.url, id) for id in "ab")
     nodes.open(single.url.removesuffix("/3"), "b")
     nodes.see()
@@ -219,7 +219,7 @@ def test_a_forked_child_does_not_keep_the_subscription(single, nodes):
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("lack", ["resetchannels", "-subscribe", "-pubsub", "fakeredis"])
-def test_a_refusal_is_no_problem_and_is_not_repeated(single, nodes, caplog, lack):
+def test_refused_pubsub_is_logged_once_and_not_reported_as_a_problem(single, nodes, caplog, lack):
     caplog.set_level(logging.DEBUG, "raftplug")
     if lack == "fakeredis":
         made = nodes.open(transport_url(None, fakeredis.FakeRedis(), None), "a")
@@ -241,7 +241,7 @@ class Part(Cluster):
         self.report = report
 
 
-def test_all_connected_servers_must_agree():
+def test_redundant_reports_a_peer_as_gone_only_if_all_connected_servers_agree():
     parts = [Part(), Part(), Part(problems=[Problem("redis_unreachable", "down")]), Part(checks=False)]
     gone = []
     with contextlib.closing(Redundant(parts)) as both:

@@ -41,7 +41,7 @@ def until(condition, *ends):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("kind", "access"), [(shapes.Sentinel, "tls"), (shapes.Cluster, "acl")])
-def test_a_failover_under_load_loses_and_repeats_nothing(kind, access, tmp_path):
+def test_redis_failover_under_load_neither_loses_nor_repeats_a_write(kind, access, tmp_path):
     fail_over_under_load(kind, tmp_path, access)
 
 
@@ -52,7 +52,7 @@ def test_the_tested_acls_are_the_documented_ones():
 
 
 @pytest.mark.slow
-def test_the_primary_that_most_sentinels_name_is_followed_while_the_old_one_answers(tmp_path, caplog):
+def test_transport_follows_the_sentinel_majority_even_if_the_old_primary_still_answers(tmp_path, caplog):
     with shapes.Sentinel(tmp_path, "acl") as shape, opened(shape.url) as streams:
         until(lambda: "db3" in shape.primary.says("INFO"), streams)
         successor = shape.server()
@@ -70,7 +70,7 @@ def test_the_primary_that_most_sentinels_name_is_followed_while_the_old_one_answ
 
 
 @pytest.mark.slow
-def test_the_server_that_dns_names_is_followed_while_the_old_one_answers(tmp_path, monkeypatch, caplog):
+def test_transport_follows_a_dns_change_even_if_the_old_server_still_answers(tmp_path, monkeypatch, caplog):
     resolve = socket.getaddrinfo
     with shapes.Single(tmp_path) as shape:
         named = shape.primary
@@ -113,7 +113,7 @@ def test_a_redis_cluster_is_usable_with_a_dead_seed_and_a_migrating_slot(tmp_pat
 
 
 @pytest.mark.parametrize(("named", "address"), [("::1:7", "[::1]:7"), (":7", "seed:7"), ("?:7", "seed:1")])
-def test_every_form_of_a_redirection_is_read(named, address):
+def test_moved_redirect_is_parsed_with_an_ipv6_empty_or_unknown_host(named, address):
     found = route("redis+cluster://seed:1")
     found.redirect(b"key", f"MOVED 5 {named}")
     assert found.address(b"key") == address
@@ -141,13 +141,13 @@ def test_the_credential_provider_of_a_pool_is_asked_for_each_connection(tmp_path
             assert client.propose(1, timeout=60) == 2
 
 
-def test_an_asynchronous_client_is_refused():
+def test_asyncio_redis_client_is_refused():
     with pytest.raises(InvalidArgument, match=r"synchronous.*not redis\.asyncio"):
         transport_url(redis.asyncio.Redis(), None, None)
 
 
 @pytest.mark.parametrize("info", [b"$22\r\nredis_version:6.0.16\r\n\r\n", b"-NOPERM\r\n"])
-def test_redis_6_0_is_refused_by_name(info):
+def test_redis_6_0_is_refused_with_the_required_version(info):
     replies = b"+PONG\r\n" * 5 + info + b"-ERR no such key\r\n" * 2 + b"-ERR Invalid stream ID specified as stream\r\n"
     with (
         contextlib.closing(servers.TcpServer(replies)) as old,
@@ -160,7 +160,7 @@ def test_redis_6_0_is_refused_by_name(info):
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("options", [{"protocol": 3}, {"protocol": 2, "decode_responses": True}])
-def test_fakeredis_carries_a_cluster_also_after_an_outage(options, tmp_path):
+def test_cluster_runs_on_fakeredis_and_survives_a_flush_and_an_outage(options, tmp_path):
     carries(fakeredis.FakeRedis(**options), tmp_path / "own server")
     server = fakeredis.FakeServer()
     fake = fakeredis.FakeRedis(server=server, **options)
@@ -175,7 +175,7 @@ def test_fakeredis_carries_a_cluster_also_after_an_outage(options, tmp_path):
 
 
 @pytest.mark.slow
-def test_the_tcp_server_of_fakeredis_carries_a_cluster(tmp_path):
+def test_cluster_runs_on_the_tcp_server_of_fakeredis(tmp_path):
     with fakeredis.TcpFakeServer(("127.0.0.1", 0)) as server:
         threading.Thread(target=server.serve_forever, args=(0.02,)).start()
         try:

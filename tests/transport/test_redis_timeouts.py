@@ -1,4 +1,4 @@
-"""A URL's timeouts are ceilings: a distant server gets what it needs, and a dead one no more than ever."""
+"""A URL's timeouts are upper limits: a distant server gets the time it needs, and a dead one only the default."""
 
 import socket
 from types import SimpleNamespace
@@ -15,7 +15,7 @@ from raftplug.transport.redis.url import parse
 
 
 class Server:
-    """Answers after `delay_s` on a clock of its own.  A patient attempt runs only when the test says so."""
+    """Responds after `delay_s` on a fake clock.  Background attempts with the full timeout queue in `patient`."""
 
     def __init__(self, monkeypatch, query):
         self.now = self.delay_s = 0
@@ -43,7 +43,7 @@ class Server:
 @pytest.mark.parametrize(
     ("query", "answer_s"), [("socket_timeout=60", 10), ("socket_timeout=8", 8), ("socket_connect_timeout=8", 3)]
 )
-def test_the_timeouts_follow_the_distance_of_the_server(monkeypatch, query, answer_s):
+def test_timeouts_adapt_to_the_latency_of_the_server(monkeypatch, query, answer_s):
     server = Server(monkeypatch, query)
     server.delay_s = 5
     assert server.attempt() == (False, 1)
@@ -59,7 +59,7 @@ def test_the_timeouts_follow_the_distance_of_the_server(monkeypatch, query, answ
 @pytest.mark.parametrize(
     "query", ["", "socket_timeout=0.01&socket_connect_timeout=0", "socket_timeout=None&socket_connect_timeout=nan"]
 )
-def test_shorter_timeouts_are_ignored(monkeypatch, query):
+def test_url_timeouts_below_the_defaults_are_ignored(monkeypatch, query):
     server = Server(monkeypatch, query)
     server.delay_s = 5
     assert server.attempt() == (False, 1)
@@ -67,7 +67,7 @@ def test_shorter_timeouts_are_ignored(monkeypatch, query):
 
 
 @pytest.mark.parametrize("handshake_s", [0, 2])
-def test_a_ping_measures_the_distance_unless_the_handshake_has(monkeypatch, handshake_s):
+def test_latency_is_measured_with_a_ping_unless_the_handshake_measured_it(monkeypatch, handshake_s):
     server, connection = Server(monkeypatch, "socket_timeout=60"), Mock()
 
     def connect(_):
@@ -78,7 +78,7 @@ def test_a_ping_measures_the_distance_unless_the_handshake_has(monkeypatch, hand
     assert [each[0] for each in connection.mock_calls] == ([] if handshake_s else ["send_command", "read_response"])
 
 
-def test_no_attempt_exceeds_the_ceiling(monkeypatch):
+def test_connection_attempt_never_exceeds_the_socket_timeout_of_the_url(monkeypatch):
     server = Server(monkeypatch, "socket_timeout=8")
     server.delay_s = 5
     server.attempt()
@@ -107,7 +107,7 @@ def test_an_outage_lengthens_no_timeout(monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("url", ["redis://{}", "redis+cluster://{}", "redis+sentinel://{}/main"])
-def test_each_route_leaves_a_silent_server_long_before_the_ceiling(url):
+def test_each_route_gives_up_on_a_silent_server_long_before_the_socket_timeout(url):
     with socket.create_server(("127.0.0.1", 0)) as silent:
         url = url.format(f"127.0.0.1:{silent.getsockname()[1]}")
         patient = route(f"{url}?socket_timeout=86400")
@@ -115,7 +115,7 @@ def test_each_route_leaves_a_silent_server_long_before_the_ceiling(url):
             patient.connect(patient.address(b""))
         assert patient.timeouts.may_be_distant()
 
-        # A start has nothing else to do, so it waits until the ceiling.
+        # The startup check has nothing else to do, so it waits for the full timeout.
         starting = route(f"{url}?socket_timeout=1.5")
         with pytest.raises(TransportError, match="no answer"):
             check._on_any_server(starting, print)

@@ -1,4 +1,4 @@
-"""Single connections to a real server."""
+"""Tests for `Wire`, a single connection to a real Redis server."""
 
 import socket
 from contextlib import closing

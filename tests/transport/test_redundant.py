@@ -1,4 +1,4 @@
-"""Several independent Redis servers: losing all but one costs nothing."""
+"""Tests for `Redundant`, the transport over several independent Redis servers: any one of them suffices."""
 
 import contextlib
 import json
@@ -22,7 +22,7 @@ from support.ports import REFUSED, REFUSED_URL
 from support.waiting import wait_until
 
 pytestmark = pytest.mark.server
-CALM = Settings(election_timeout_ms=2_500)  # A busy machine causes no election.
+CALM = Settings(election_timeout_ms=2_500)  # So that a busy host causes no election.
 
 
 @pytest.fixture
@@ -52,7 +52,7 @@ FAULTS = [
 
 
 @pytest.mark.slow
-def test_a_killed_frozen_full_or_flushed_server_is_named_and_costs_no_election_and_no_error(pair, tmp_path):
+def test_failure_of_one_redis_server_is_reported_and_causes_no_election_or_error(pair, tmp_path):
     urls = [each.url for each in pair]
     with contextlib.ExitStack() as stack:
         nodes = [stack.enter_context(node_on(urls, tmp_path, id, settings=CALM)) for id in IDS]
@@ -121,7 +121,7 @@ def test_nodes_clients_and_commands_start_with_one_server_down_but_not_with_all(
 
 
 @pytest.mark.slow
-def test_the_transport_kit_passes(pair):
+def test_redundant_transport_passes_the_conformance_checks(pair):
     urls = [each.url for each in pair]
     checks = transport.checks(lambda id, cluster: [REFUSED_URL, *urls] if id == "n1" else urls[::-1])
     assert [outcome for outcome in run(checks) if outcome.result == FAILED] == []
@@ -131,12 +131,12 @@ def test_the_transport_kit_passes(pair):
     ("urls", "text"),
     [([], "from 1 to 8"), (["memory://a"] * 2, "twice"), (["memory://a", 1], "int"), (["memory://a", "b"], "invalid")],
 )
-def test_an_invalid_list_is_refused(urls, text):
+def test_invalid_url_list_is_refused(urls, text):
     with pytest.raises(InvalidArgument, match=text):
         Client(urls)
 
 
-def test_copies_are_dropped_and_the_newest_believed_record_wins():
+def test_redundant_deduplicates_messages_and_keeps_the_newest_trusted_record():
     class Part(Cluster):
         def __init__(self, at):
             self.directory = lambda: [{"id": "n1", "cluster": "c", "at": at}]
@@ -157,7 +157,7 @@ def test_a_server_known_to_be_unreachable_is_not_examined_while_another_is_usabl
 
 
 @pytest.mark.slow
-def test_a_client_that_gets_no_answer_restores_its_inbox(pair):
+def test_client_recreates_its_deleted_inbox_when_it_gets_no_response(pair):
     with contextlib.closing(RedisStreams(pair[0].url, own_id="~c", cluster=bytes(16), idle_s=1_000)) as client:
 
         def send():

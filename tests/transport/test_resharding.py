@@ -1,4 +1,4 @@
-"""A slot migrates under a reader, and no server that would crash on it has a blocked XREADGROUP."""
+"""Some Redis versions crash if a slot migrates under a blocked XREADGROUP, so the transport avoids it on those."""
 
 import contextlib
 
@@ -17,7 +17,7 @@ INBOX = "raftplug:{0000000000000000/n1}:inbox"
 
 @pytest.fixture
 def versions(monkeypatch):
-    """What the server at a port claims to be.  Every server counts as distant."""
+    """Return a dict that overrides the version of the server at a port.  Every server counts as distant."""
     claimed, greeting = {}, Wire.greeting
 
     def claim(wire, field):
@@ -50,7 +50,7 @@ def queues(end, holder):
         *((each, False) for each in ("6.2.14", "7.0.15", "7.2.7", "7.2.10", "7.4.0", "8.0.0", "10.0.1")),
     ],
 )
-def test_only_a_cluster_of_an_affected_or_unknown_version_is_spared(version, crashes):
+def test_may_crash_only_for_redis_cluster_with_an_affected_or_unknown_version(version, crashes):
     class Greeted:
         def __init__(self, mode):
             self.greeting = {"version": version, "mode": mode}.get
@@ -60,7 +60,7 @@ def test_only_a_cluster_of_an_affected_or_unknown_version_is_spared(version, cra
 
 
 @pytest.mark.slow
-def test_each_server_to_which_an_inbox_migrates_is_judged_anew(start_redis_cluster, versions):
+def test_xreadgroup_use_is_decided_again_for_each_server_that_an_inbox_migrates_to(start_redis_cluster, versions):
     cluster = start_redis_cluster(2)
     slot = cluster.slot(INBOX)
     source = 2 * slot // cluster.SLOTS
@@ -79,7 +79,7 @@ def test_each_server_to_which_an_inbox_migrates_is_judged_anew(start_redis_clust
 
 
 @pytest.mark.slow
-def test_the_version_is_learned_without_a_right_and_not_in_resp2(start_redis_cluster, versions):
+def test_version_check_for_xreadgroup_needs_resp3_but_no_acl_permission(start_redis_cluster, versions):
     cluster = start_redis_cluster(1)
     [holder], [part] = cluster.clients, cluster.parts
     holder.execute_command("ACL", "SETUSER", "u", "on", ">x", "~*", "+@all", "-info", "-hello")

@@ -28,7 +28,7 @@ def test_another_cluster_with_the_same_names_hides_no_record():
         assert ("n1", "old") in remaining((1, "n1", "old", {}), (60, "n1", "new", {"founded": founded}))
 
 
-def test_the_record_of_a_killed_node_counts_only_while_its_key_is_in_use():
+def test_killed_nodes_record_is_kept_only_while_another_node_uses_its_key():
     killed = (1, "n1", "old", {})
     rotated = (20, "n2", "new", {})
     assert remaining(killed, rotated) == {("n2", "new")}
