@@ -100,7 +100,7 @@ def test_memory_hub_drop_filter_discards_matching_messages() -> None:
     first, second = MemoryCluster(hub, "n1", ONE), MemoryCluster(hub, "n2", ONE)
     for number in range(10):
         first.send_message("n2", b"%d" % number)
-    assert b"5" not in second.receive_messages()
+    assert second.receive_messages() == [b"%d" % number for number in range(10) if number != 5]
 
 
 @pytest.mark.parametrize("wakes", ["wake", "message"])
