@@ -585,7 +585,9 @@ def test_every_branch_of_the_rules_is_in_a_story(tmp_path: Path) -> None:
     """Of the stories, the known bugs and the last lines of defence; what Hypothesis finds by chance does not count."""
     here = Path(__file__).parent
     files = [str(here / name) for name in ("test_scenarios.py", "test_known_bugs.py", "test_lockstep.py")]
-    files.append(f"{here.parent}/node/peers/test_failover.py::test_with_leases_a_report_shortens_no_wait")
+    files.append(
+        f"{here.parent}/node/peers/test_failover.py::test_report_gone_does_not_shorten_the_election_timeout_with_leases"
+    )
     chosen = "not cython and not bytes and not branch and not is_the_same and not by_logged_time"
     coverage = [sys.executable, "-m", "coverage"]
     data = f"--data-file={tmp_path / 'data'}"

@@ -5,10 +5,10 @@ from mutants.mutant import Mutant
 CLOCKS = "node/peers/clocks.py"
 TIMEKEEPER = "node/peers/timekeeper.py"
 _TEST = "tests/node/peers/test_clocks.py::test_"
-_FIRST = (_TEST + "a_first_leader_with_a_wrong_clock_hands_over_before_it_logs_its_time",)
-_STEP = (_TEST + "a_write_in_the_turn_of_a_step_gets_the_right_time_and_the_leadership_stays_away",)
-_DELAY = (_TEST + "delay_loss_disorder_and_common_steps_neither_make_nor_hide_a_difference",)
-_NO_MAJORITY = (_TEST + "without_a_majority_for_another_time_the_leader_keeps_serving",)
+_FIRST = (_TEST + "first_leader_with_a_wrong_clock_transfers_leadership_before_logging_its_time",)
+_STEP = (_TEST + "leader_whose_clock_jumps_at_a_write_logs_the_right_time_and_stays_deposed",)
+_DELAY = (_TEST + "measured_clock_difference_tolerates_delay_loss_reordering_and_common_jumps",)
+_NO_MAJORITY = (_TEST + "leader_keeps_using_its_clock_unless_a_majority_agrees_on_another_time",)
 
 MUTANTS = (
     Mutant("a step of the clock goes unnoticed", CLOCKS, "Clocks.read", "abs(step_us) > STEP_US", "False", tests=_STEP),
@@ -48,7 +48,7 @@ MUTANTS = (
         "Timekeeper._opponents",
         "of_lost | clocks.differences",
         "clocks.differences",
-        tests=(_TEST + "a_lost_voter_still_outvotes_a_wrong_clock",),
+        tests=(_TEST + "last_clock_reading_of_a_lost_voter_still_outvotes_a_wrong_clock",),
     ),
     Mutant(
         "a leader without a successor logs its own wrong time",
@@ -56,7 +56,7 @@ MUTANTS = (
         "Timekeeper.time_to_log",
         " + _correction_us(opponents)",
         "",
-        tests=(_TEST + "a_leader_without_a_successor_serves_with_the_time_of_the_majority",),
+        tests=(_TEST + "leader_with_a_wrong_clock_and_no_successor_logs_the_time_of_the_majority",),
     ),
     Mutant(
         "hand-overs for a wrong clock do not back off",
@@ -64,6 +64,6 @@ MUTANTS = (
         "Timekeeper._begin_pause",
         "_FIRST_PAUSE << attempts",
         "0",
-        tests=(_TEST + "a_leader_that_is_put_back_again_and_again_hands_over_ever_more_rarely",),
+        tests=(_TEST + "repeated_transfers_to_a_node_with_a_wrong_clock_cause_few_elections",),
     ),
 )

@@ -18,7 +18,7 @@ MUTANTS = (
         "Registry._machine_to_store",
         "configuration.has_quorum(agreeing) or agreeing.issuperset(replicas)",
         "True",
-        tests=(_DESCRIPTION + "two_nodes_that_disagree_store_no_machine_and_report_it",),
+        tests=(_DESCRIPTION + "two_nodes_with_different_machines_report_machine_differs_and_keep_running",),
     ),
     Mutant(
         "a leader alone names the cluster",
@@ -26,7 +26,7 @@ MUTANTS = (
         "Registry._cluster_name_to_store",
         "not stored and configuration.has_quorum(agreeing)",
         "not stored",
-        tests=(_DESCRIPTION + "one_misspelt_name_does_not_name_the_cluster",),
+        tests=(_DESCRIPTION + "misspelt_cluster_name_on_one_node_is_not_stored",),
     ),
     Mutant(
         "a group that exists gets new founders",
@@ -34,7 +34,7 @@ MUTANTS = (
         "choose_initial_members",
         "entry.is_founded or entry.is_removed",
         "entry.founders",
-        tests=(_LIST + "a_group_that_was_left_out_while_volumes_were_replaced_is_not_founded_again[3-b]",),
+        tests=(_LIST + "group_omitted_while_volumes_were_replaced_is_not_bootstrapped_again[3-b]",),
     ),
     Mutant(
         "every holder of the list founds groups",
@@ -42,7 +42,7 @@ MUTANTS = (
         "updated_description",
         "decider.group == holder and ",
         "",
-        tests=(_DECIDING + "a_group_is_founded_once_by_sides_that_cannot_see_each_other[b-a-c]",),
+        tests=(_DECIDING + "new_group_is_bootstrapped_once_across_a_partition[b-a-c]",),
     ),
     Mutant(
         "a decider ignores its successor in a group that is not started",
@@ -50,7 +50,7 @@ MUTANTS = (
         "updated_description",
         "deciding.is_confirmed(decider, configuration, known.nodes)",
         "True",
-        tests=(_DECIDING + "a_decider_that_was_left_out_does_not_decide_when_it_returns",),
+        tests=(_DECIDING + "decider_dropped_from_the_configuration_bootstraps_no_group_when_it_returns",),
     ),
     Mutant(
         "one forced removal replaces a decider that may be cut off",
@@ -58,7 +58,7 @@ MUTANTS = (
         "changed_description",
         "and entry.is_removed",
         "",
-        tests=(_DECIDING + "a_lost_decider_is_replaced_only_on_the_operators_word",),
+        tests=(_DECIDING + "lost_decider_is_replaced_only_after_a_second_forced_remove_group",),
     ),
     Mutant(
         "a removed decider stops before it has a successor",
@@ -66,7 +66,7 @@ MUTANTS = (
         "GroupList._must_stop",
         "group not in known.past_deciders",
         "True",
-        tests=(_DECIDING + "a_removed_decider_passes_its_role_on_and_can_come_back",),
+        tests=(_DECIDING + "removed_decider_passes_its_role_on_and_does_not_regain_it_when_added_again",),
     ),
     Mutant(
         "a voter counts for a change without a new answer",
@@ -94,6 +94,6 @@ MUTANTS = (
         "StartupChecks.check_used",
         "ended_here(path, storage.identity.past)",
         "storage.identity.past",
-        tests=(_DESCRIPTION + "copies_of_running_nodes_are_refused[False]",),
+        tests=(_DESCRIPTION + "copied_data_directory_of_a_running_node_is_refused[False]",),
     ),
 )

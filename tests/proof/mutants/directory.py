@@ -159,7 +159,9 @@ MUTANTS = (
         "Directory.__init__",
         "follow(self)",
         "pass",
-        tests=("tests/node/test_forks.py::test_a_child_that_outlives_its_parent_holds_nothing_and_spoils_nothing",),
+        tests=(
+            "tests/node/test_forks.py::test_child_that_outlives_its_parent_neither_locks_nor_changes_the_data_directory",
+        ),
     ),
     Mutant(
         "a completely full disk counts as unlimited",

@@ -45,7 +45,7 @@ MUTANTS = (
         "Driver.settle",
         "if self.quiet_until or self._is_settled():",
         "if True:",
-        tests=("tests/node/test_fake_clock.py::test_the_wait_for_a_successor_counts_from_the_end_of_a_slow_transfer",),
+        tests=("tests/node/test_fake_clock.py::test_wait_for_a_successor_is_extended_while_a_transfer_is_in_progress",),
     ),
     Mutant(
         "read answered before its index is applied",
@@ -80,10 +80,7 @@ MUTANTS = (
         "Reads.close",
         "*self.confirming, ",
         "",
-        tests=(
-            "tests/node/test_turns.py::"
-            "test_a_read_has_an_answer_although_an_error_ends_the_turn_in_which_the_leader_lost_it",
-        ),
+        tests=("tests/node/test_turns.py::test_read_fails_at_close_if_the_turn_that_lost_leadership_was_interrupted",),
     ),
     Mutant(
         "snapshot without configuration",
@@ -157,7 +154,7 @@ MUTANTS = (
         "self._entries_to_keep(made.index)",
         "0",
         tests=(
-            "tests/node/test_fake_clock.py::test_a_node_that_is_a_little_behind_a_snapshot_is_sent_the_entries[python]",
+            "tests/node/test_fake_clock.py::test_node_slightly_behind_a_snapshot_is_sent_entries_instead_of_the_snapshot[python]",
         ),
     ),
     Mutant(
@@ -177,7 +174,7 @@ MUTANTS = (
         "settings.max_uncommitted_bytes - uncommitted",
         "1 << 40",
         tests=(
-            "tests/node/test_fake_clock.py::test_of_what_is_proposed_together_a_leader_takes_the_first_as_many_as_it_may",
+            "tests/node/test_fake_clock.py::test_leader_accepts_proposals_in_order_up_to_its_limit_and_rejects_the_rest",
         ),
     ),
     Mutant(
@@ -203,7 +200,7 @@ MUTANTS = (
         "DirectoryIds.change",
         "self.heard.items() if id in stay}",
         "self.heard.items()}",
-        tests=("tests/node/test_turns.py::test_what_a_leader_knows_of_a_member_goes_with_it[python]",),
+        tests=("tests/node/test_turns.py::test_leader_forgets_the_directory_and_problems_of_a_removed_member[python]",),
     ),
     Mutant(
         "a change of the leader is not told",
@@ -304,9 +301,7 @@ MUTANTS = (
         "Execution.puts_off",
         "now - since >= PUT_OFF_US",
         "False",
-        tests=(
-            "tests/node/test_turns.py::test_a_follower_leaves_few_entries_unexecuted_after_its_answers_and_none_for_long",
-        ),
+        tests=("tests/node/test_turns.py::test_follower_defers_applying_only_a_few_entries_and_only_briefly",),
     ),
     Mutant(
         "gathered requests wait for a round that never ends",
@@ -314,7 +309,7 @@ MUTANTS = (
         "RequestBatcher.due",
         "return self._until if",
         "return NEVER if",
-        tests=("tests/node/test_gathering.py::test_requests_do_not_wait_long_for_a_round_that_never_ends",),
+        tests=("tests/node/test_gathering.py::test_request_waits_at_most_5_ms_for_a_stalled_replication_round",),
     ),
     Mutant(
         "what a follower puts off is not executed in a whole turn",
@@ -322,9 +317,7 @@ MUTANTS = (
         "Execution.turn",
         "self.put_off_at = 0",
         "pass",
-        tests=(
-            "tests/node/test_turns.py::test_a_follower_leaves_few_entries_unexecuted_after_its_answers_and_none_for_long",
-        ),
+        tests=("tests/node/test_turns.py::test_follower_defers_applying_only_a_few_entries_and_only_briefly",),
     ),
     Mutant(
         "duplicate sequence executed again",
@@ -516,7 +509,7 @@ MUTANTS = (
         "if addressee not in (0, self._nonce):",
         "if False:",
         tests=(
-            "tests/node/test_fake_clock.py::test_a_request_to_an_earlier_life_of_a_node_is_not_taken_and_its_outcome_is_unknown",
+            "tests/node/test_fake_clock.py::test_request_addressed_to_another_incarnation_is_rejected_with_an_unknown_outcome",
         ),
     ),
     Mutant(
@@ -860,7 +853,7 @@ MUTANTS = (
         "TransitionStates.note",
         "self.notes.append((index, kind, term, payload, state))",
         "self._applier.listener.tell_of_entry(index, kind, term, payload, state)",
-        tests=("tests/node/test_callbacks.py::test_a_state_machine_that_sleeps_costs_no_leadership",),
+        tests=("tests/node/test_callbacks.py::test_sleeping_state_machine_causes_no_election",),
     ),
     Mutant(
         "a machine is slow by the clock",

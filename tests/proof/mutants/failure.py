@@ -3,7 +3,7 @@
 from mutants.mutant import Mutant
 
 TESTS = "tests/node/test_group_failure.py::test_"
-LEADER = (TESTS + "a_failed_leader_hands_over_at_once_and_its_node_goes_on",)
+LEADER = (TESTS + "failed_leader_replica_transfers_leadership_quickly_and_other_groups_continue",)
 SILENT = (TESTS + "a_failed_replica_neither_votes_nor_campaigns",)
 
 MUTANTS = (
@@ -45,7 +45,7 @@ MUTANTS = (
         "Replay.expose",
         "self.record.is_complete = False",
         "pass",
-        tests=(TESTS + "a_restart_shows_no_older_state_than_a_job_that_ran_out_of_space_has_left",),
+        tests=(TESTS + "stale_read_does_not_go_back_after_restarting_a_replica_that_ran_out_of_space",),
     ),
     Mutant(
         "node outlives its last working group",
@@ -53,6 +53,6 @@ MUTANTS = (
         "NodeLoop.survives",
         " and not driver.replica_status.has(Status.FAILED)",
         "",
-        tests=(TESTS + "a_node_stops_with_its_last_working_group",),
+        tests=(TESTS + "node_stops_when_its_last_working_group_fails",),
     ),
 )

@@ -43,7 +43,7 @@ MUTANTS = (
         "ClusterIdentity.judge",
         "self._last_ids.pop(frame.source, None)",
         "pass",
-        tests=(_TESTS + "a_founder_that_knows_no_id_hears_a_node_that_knows_it_again_after_its_restart[python]",),
+        tests=(_TESTS + "member_without_the_cluster_id_still_forms_a_quorum_after_its_peer_restarts[python]",),
     ),
     Mutant(
         "a founder answers with the names only",
@@ -51,7 +51,7 @@ MUTANTS = (
         "ClusterIdentity.id_for",
         "return self.id or self._last_ids.get(target, self.names)",
         "return self.id or self.names",
-        tests=(_TESTS + "a_founder_that_knows_no_id_makes_a_quorum_with_one_that_does[python]",),
+        tests=(_TESTS + "initial_member_without_the_cluster_id_forms_a_quorum_with_one_that_has_it[python]",),
     ),
     Mutant(
         "one frame uses up the sequences of a node",
@@ -59,7 +59,10 @@ MUTANTS = (
         "Admission._is_new",
         "process.newest += self._ahead",
         "process.newest = sequence",
-        tests=(_TESTS + "a_forged_frame_far_ahead_keeps_no_node_from_being_heard[python-9223372036854775806]",),
+        tests=(
+            _TESTS
+            + "forged_frame_with_a_high_sequence_number_does_not_block_the_real_sender[python-9223372036854775806]",
+        ),
     ),
     Mutant(
         "a node whose frames are far behind is not told so",
@@ -67,7 +70,7 @@ MUTANTS = (
         "Handshake.renew",
         "if not is_client(source) and may_answer(items):",
         "if False:",
-        tests=(_TESTS + "a_forged_frame_far_ahead_keeps_no_node_from_being_heard[python-2000]",),
+        tests=(_TESTS + "forged_frame_with_a_high_sequence_number_does_not_block_the_real_sender[python-2000]",),
     ),
     Mutant(
         "an id that the cluster had before a recovery is taken",
@@ -75,7 +78,7 @@ MUTANTS = (
         "DirectoryIds.learn_cluster_id",
         "if found and (leader == self._raft.id or cluster_identity.may_be(found, leader)):",
         "if found:",
-        tests=(_TESTS + "a_node_that_joins_a_recovered_cluster_takes_its_last_id[python-False]",),
+        tests=(_TESTS + "node_that_joins_a_recovered_cluster_adopts_the_latest_cluster_id[python-False]",),
     ),
     Mutant(
         "an id from before a recovery is taken when the leader has restarted",
@@ -83,7 +86,7 @@ MUTANTS = (
         "ClusterIdentity.may_be",
         "self._last_ids.get(source)",
         "self._last_ids.get(source, self.names)",
-        tests=(_TESTS + "a_node_that_joins_a_recovered_cluster_takes_its_last_id[python-True]",),
+        tests=(_TESTS + "node_that_joins_a_recovered_cluster_adopts_the_latest_cluster_id[python-True]",),
     ),
     Mutant(
         "transitions are acknowledged before the cluster has an id",
@@ -99,7 +102,7 @@ MUTANTS = (
         "DirectoryIds.check_initial_member",
         "if not self.joined and",
         "if self.joined and",
-        tests=(_TESTS + "a_new_directory_that_is_founded_under_a_known_id_stops_and_says_what_to_do[python]",),
+        tests=(_TESTS + "wiped_member_that_bootstraps_again_stops_and_suggests_members_replace[python]",),
     ),
     Mutant(
         "the cluster's id is not on the disk",
@@ -107,7 +110,7 @@ MUTANTS = (
         "NodeLoop.learn_cluster",
         "self._storage.set_cluster_id(id, self._storage.identity.replaced)",
         "pass",
-        tests=(_TESTS + "the_id_is_known_after_a_restart_and_no_other_is_taken[python]",),
+        tests=(_TESTS + "cluster_id_survives_a_restart_and_replayed_bootstrap_frames_are_ignored[python]",),
     ),
     Mutant(
         "a recovered cluster keeps its id",
@@ -115,7 +118,7 @@ MUTANTS = (
         "recovered_id",
         "return cluster_id_of(",
         "return identity.cluster_id or cluster_id_of(",
-        tests=(_TESTS + "a_cluster_that_is_recovered_has_another_id_and_hears_the_lost_nodes_no_more[python]",),
+        tests=(_TESTS + "recovered_cluster_has_a_new_id_and_ignores_the_lost_nodes[python]",),
     ),
     Mutant(
         "two nodes recover a cluster to one and the same",
@@ -123,7 +126,7 @@ MUTANTS = (
         "recovered_id",
         'identity.cluster_id, {identity.node: identity.directory_id + identity.boot.to_bytes(8, "little")}',
         "identity.cluster_id, {}",
-        tests=(_TESTS + "two_nodes_that_each_recover_a_cluster_found_two[python]",),
+        tests=(_TESTS + "separate_recoveries_on_two_nodes_create_different_cluster_ids[python]",),
     ),
     Mutant(
         "members are changed for any configuration",
@@ -131,7 +134,7 @@ MUTANTS = (
         "Membership._reach",
         "if target != now and index != raft.configuration_index:",
         "if False:",
-        tests=(_TESTS + "a_recorded_request_to_change_members_changes_nothing_again[python-False]",),
+        tests=(_TESTS + "replayed_membership_change_request_has_no_effect[python-False]",),
     ),
     Mutant(
         "a request hands leadership over again within its term",
@@ -139,7 +142,7 @@ MUTANTS = (
         "Requests._answer",
         "if (term, transfers) == (self._raft.term, leadership.transfers):",
         "if term == self._raft.term:",
-        tests=(_TESTS + "a_recorded_request_to_hand_over_moves_no_leadership_again[python]",),
+        tests=(_TESTS + "repeated_leadership_transfer_request_is_refused[python]",),
     ),
     Mutant(
         "a client that was forgotten raises no floor",
@@ -147,7 +150,7 @@ MUTANTS = (
         "Incarnations._judge_client",
         "self._floor = max(self._floor, boot)",
         "pass",
-        tests=(_TESTS + "a_client_that_was_forgotten_is_asked_to_count_on_and_goes_on[python]",),
+        tests=(_TESTS + "forgotten_client_can_still_write_and_its_replayed_requests_have_no_effect[python]",),
     ),
     Mutant(
         "one message raises a term to the end",
@@ -180,7 +183,7 @@ MUTANTS = (
         "self._send(source, DISPLACED, incarnation(directory_id, nonce))",
         "pass",
         tests=(
-            "tests/node/trust/test_identity.py::test_a_follower_that_lost_what_it_acknowledged_is_reported_and_stops[python]",
+            "tests/node/trust/test_identity.py::test_follower_that_lost_acknowledged_entries_is_reported_and_stops[python]",
         ),
     ),
     Mutant(
@@ -208,7 +211,7 @@ MUTANTS = (
         " or kind == INCARNATIONS",
         "",
         tests=(
-            "tests/node/trust/test_identity.py::test_an_older_file_whose_first_frame_says_too_little_is_asked_and_refused[python]",
+            "tests/node/trust/test_identity.py::test_outdated_directory_is_refused_even_if_its_first_frame_lacks_enough_history[python]",
         ),
     ),
 )

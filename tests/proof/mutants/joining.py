@@ -6,8 +6,8 @@ _NODE, _LEADER = "node/start/joining.py", "replica/members/replacement.py"
 _DECISION, _LINEAGE, _RIVALS = "identity/decision.py", "identity/lineage.py", "tests/identity/test_rivals.py::test_"
 _TESTS = "tests/node/start/test_joining.py::test_"
 _AFTER_REFUSAL = "tests/node/start/test_join_after_refusal.py::test_"
-_REMOVAL = (_TESTS + "a_removal_outlasts_snapshots_and_restarts_until_an_operator_adds_the_node[python-False]",)
-_CRASHES = (_TESTS + "a_replacement_keeps_the_role_though_all_crash_at_each_step[python-learner]",)
+_REMOVAL = (_TESTS + "removed_node_stays_out_across_snapshots_and_restarts_until_added_again[python-False]",)
+_CRASHES = (_TESTS + "replaced_member_keeps_its_role_although_all_nodes_crash_at_each_step[python-learner]",)
 _COPIES, _RESIDENCE = "tests/identity/test_copies.py::test_", "node/start/last_location.py"
 _SQUATS = "returning_original_stops_a_copy_that_started_during_its_downtime"
 _RIVALRY, _LOOKOUT, _RETURNS = "identity/rivalry.py", "node/start/lookout.py", "tests/identity/test_returns.py::test_"
@@ -243,7 +243,7 @@ MUTANTS = (
         "_decide_initial_member",
         "*observed.founded, ",
         "",
-        tests=(_TESTS + "two_lost_volumes_found_no_second_cluster[python-frames]",),
+        tests=(_TESTS + "two_nodes_with_lost_volumes_do_not_bootstrap_a_second_cluster[python-frames]",),
     ),
     Mutant(
         "a new directory ignores the records of a founded cluster",
@@ -251,7 +251,7 @@ MUTANTS = (
         "_decide_initial_member",
         ", *(node.id for node in here)",
         "",
-        tests=(_TESTS + "two_lost_volumes_found_no_second_cluster[python-records]",),
+        tests=(_TESTS + "two_nodes_with_lost_volumes_do_not_bootstrap_a_second_cluster[python-records]",),
     ),
     Mutant(
         "a majority of new directories founds a cluster with auto_join",
@@ -275,7 +275,7 @@ MUTANTS = (
         "Joining._give_up_bootstrap",
         "list(self.drivers), codec",
         "[], codec",
-        tests=(_TESTS + "a_directory_that_has_met_the_cluster_never_founds_one[python]",),
+        tests=(_TESTS + "new_directory_that_has_seen_the_cluster_never_bootstraps[python]",),
     ),
     Mutant(
         "a blank founder's directory ignores join=True",
@@ -283,7 +283,7 @@ MUTANTS = (
         "_check_blank",
         "declared.auto_join or declared.join",
         "declared.auto_join",
-        tests=(_AFTER_REFUSAL + "the_remedy_for_a_lost_disk_works_on_the_directory_of_the_refused_start[True]",),
+        tests=(_AFTER_REFUSAL + "join_works_on_the_directory_left_by_a_refused_start_after_a_lost_disk[True]",),
     ),
     Mutant(
         "a member that answers is replaced",
@@ -291,7 +291,7 @@ MUTANTS = (
         "NodeLoop.wake",
         "self._claims.end(id)",
         "pass",
-        tests=(_TESTS + "a_member_that_answers_is_not_replaced[python]",),
+        tests=(_TESTS + "auto_join_does_not_replace_a_member_that_still_responds[python]",),
     ),
     Mutant(
         "a new directory takes the old one's vote without a removal",

@@ -19,7 +19,9 @@ MUTANTS = (
         "Peers.record_contact",
         "if is_new or id in self.lost:",
         "if id in self.lost:",
-        tests=("tests/node/test_groups.py::test_a_restart_of_the_leaders_node_wakes_what_it_led_at_once[python]",),
+        tests=(
+            "tests/node/test_groups.py::test_restart_of_a_node_immediately_wakes_the_quiesced_groups_that_it_led[python]",
+        ),
     ),
     Mutant(
         "quiet group not woken when a node is lost",
@@ -34,9 +36,7 @@ MUTANTS = (
         "Peers.record_contact",
         "self._wake(id)",
         "if is_new:\n                self._wake(id)",
-        tests=(
-            "tests/node/test_groups.py::test_a_quiet_group_wakes_for_a_node_that_stood_still_and_missed_something[python]",
-        ),
+        tests=("tests/node/test_groups.py::test_quiesced_group_wakes_for_a_paused_node_that_missed_a_write[python]",),
     ),
     Mutant(
         "a full disk acknowledges",
@@ -115,7 +115,7 @@ MUTANTS = (
         "if frame.boot > boot:\n            listed = _listed_nonce(frame, boot)",
         "if frame.boot >= boot:\n            listed = _listed_nonce(frame, boot) if frame.boot > boot else nonce",
         tests=(
-            "tests/node/trust/test_identity.py::test_a_copy_that_was_started_as_often_as_the_original_is_refused[python]",
+            "tests/node/trust/test_identity.py::test_copied_directory_with_the_same_boot_count_as_the_original_is_refused[python]",
         ),
     ),
     Mutant(
@@ -125,7 +125,7 @@ MUTANTS = (
         "listed = _listed_nonce(frame, boot)",
         "listed = nonce",
         tests=(
-            "tests/node/trust/test_identity.py::test_an_older_file_is_refused_however_often_it_was_started[python]",
+            "tests/node/trust/test_identity.py::test_outdated_directory_is_refused_even_with_a_higher_boot_count[python]",
         ),
     ),
     Mutant(
@@ -135,7 +135,7 @@ MUTANTS = (
         "return Verdict(False, reason, DISPLACED, sender)",
         "return Verdict(False, reason)",
         tests=(
-            "tests/node/trust/test_identity.py::test_an_older_file_is_refused_and_its_node_stops_with_the_error_that_says_what_to_do",
+            "tests/node/trust/test_identity.py::test_node_on_an_outdated_directory_is_refused_and_stops_suggesting_members_replace",
         ),
     ),
     Mutant(
@@ -144,7 +144,7 @@ MUTANTS = (
         "NodeLoop.commit_failed",
         "hand_over(driver, self.now)",
         "pass",
-        tests=("tests/node/test_turns.py::test_a_leader_whose_disk_is_full_leaves_the_lead_to_who_has_space",),
+        tests=("tests/node/test_turns.py::test_leader_with_a_full_disk_is_replaced_and_catches_up_once_it_has_space",),
     ),
     Mutant(
         "a node whose disk is full campaigns",
@@ -160,7 +160,7 @@ MUTANTS = (
         "NodeLoop._may_visit",
         "return deadline <= now",
         "return False",
-        tests=("tests/node/test_turns.py::test_a_node_whose_disk_is_full_answers_what_has_waited_too_long",),
+        tests=("tests/node/test_turns.py::test_node_with_a_full_disk_still_times_out_its_pending_proposals",),
     ),
     Mutant(
         "a full disk is not tried again",
@@ -168,7 +168,7 @@ MUTANTS = (
         "GroupCommit.wait_for_space",
         "self._clock() + _SPACE_RETRY_US",
         "NEVER",
-        tests=("tests/node/test_turns.py::test_a_leader_whose_disk_is_full_leaves_the_lead_to_who_has_space",),
+        tests=("tests/node/test_turns.py::test_leader_with_a_full_disk_is_replaced_and_catches_up_once_it_has_space",),
     ),
     Mutant(
         "who had to wait for a write is not visited after it",
@@ -177,7 +177,7 @@ MUTANTS = (
         "for driver in postponed.values():",
         "for driver in ():",
         tests=(
-            "tests/node/test_groups.py::test_a_group_that_waited_for_another_ones_write_is_written_in_the_next_turn",
+            "tests/node/test_groups.py::test_group_that_waited_for_another_groups_disk_write_is_written_in_the_next_turn",
         ),
     ),
     Mutant(
@@ -186,7 +186,7 @@ MUTANTS = (
         "Outbox.flush",
         "if size and size + len(body) > self._frame_bytes:",
         "if False:",
-        tests=("tests/node/test_turns.py::test_no_frame_is_longer_than_it_may_be_however_much_there_is_to_say",),
+        tests=("tests/node/test_turns.py::test_appends_share_frames_up_to_the_frame_size_limit",),
     ),
     Mutant(
         "who lost the loop goes on with it",
@@ -194,9 +194,7 @@ MUTANTS = (
         "LoopThread.execute",
         "raise Superseded\n        done",
         "return\n        done",
-        tests=(
-            "tests/node/test_threads.py::test_the_loop_goes_on_while_a_job_takes_long_and_its_result_comes_back_in_the_loop",
-        ),
+        tests=("tests/node/test_threads.py::test_loop_keeps_running_during_a_slow_job_and_then_receives_its_result",),
     ),
     Mutant(
         "a late result is taken in the wrong thread",
@@ -204,9 +202,7 @@ MUTANTS = (
         "LoopThread.execute",
         "self._hand_back(done, error)",
         "done(error)",
-        tests=(
-            "tests/node/test_threads.py::test_the_loop_goes_on_while_a_job_takes_long_and_its_result_comes_back_in_the_loop",
-        ),
+        tests=("tests/node/test_threads.py::test_loop_keeps_running_during_a_slow_job_and_then_receives_its_result",),
     ),
     Mutant(
         "a turn that another thread takes over forgets the drivers that are not applied",
@@ -215,7 +211,7 @@ MUTANTS = (
         "self.ready[driver.group] = driver",
         "pass",
         tests=(
-            "tests/node/test_handover.py::test_in_every_order_of_two_threads_each_job_is_done_and_each_message_sent_once",
+            "tests/node/test_handover.py::test_each_transition_is_written_applied_and_answered_once_in_every_interleaving",
         ),
     ),
     Mutant(
@@ -224,7 +220,7 @@ MUTANTS = (
         "LoopThread._watch",
         " + [turn]",
         "",
-        tests=("tests/node/test_threads.py::test_the_loop_ends_once_whichever_thread_has_it",),
+        tests=("tests/node/test_threads.py::test_end_callback_runs_once_although_the_loop_changed_threads",),
     ),
     Mutant(
         "a loop that is kept is not replaced",
@@ -232,9 +228,7 @@ MUTANTS = (
         "LoopThread._watch",
         "return True",
         "continue",
-        tests=(
-            "tests/node/test_threads.py::test_the_loop_goes_on_while_a_job_takes_long_and_its_result_comes_back_in_the_loop",
-        ),
+        tests=("tests/node/test_threads.py::test_loop_keeps_running_during_a_slow_job_and_then_receives_its_result",),
     ),
     Mutant(
         "an error of a worker's job is lost",
@@ -242,7 +236,7 @@ MUTANTS = (
         "Worker._run",
         "done(error)",
         "done(None)",
-        tests=("tests/node/test_threads.py::test_a_job_that_fails_tells_its_own_error_and_the_next_one_is_run",),
+        tests=("tests/node/test_threads.py::test_worker_reports_a_failed_job_and_runs_the_next_one",),
     ),
     Mutant(
         "a deadline that moved later is forgotten",
@@ -266,7 +260,9 @@ MUTANTS = (
         "Admission._take_node_items",
         "self._peers.unwatched[process.source] = None",
         "pass",
-        tests=("tests/node/test_fake_clock.py::test_a_quiesced_group_finds_a_node_that_waits_to_join[python]",),
+        tests=(
+            "tests/node/test_fake_clock.py::test_quiesced_group_replicates_to_a_new_learner_that_starts_late[python]",
+        ),
     ),
     Mutant(
         "a witness that wakes alone stays awake",
@@ -274,7 +270,7 @@ MUTANTS = (
         "Quiescence.receive",
         "raft.unquiesce()",
         "pass",
-        tests=("tests/node/peers/test_rest.py::test_a_member_that_never_campaigns_rests_again_after_it_woke_alone",),
+        tests=("tests/node/peers/test_rest.py::test_witness_returns_to_idle_heartbeats_after_it_alone_was_woken",),
     ),
     Mutant(
         "a leader that hears nothing asks its followers to quiesce",
@@ -282,9 +278,7 @@ MUTANTS = (
         "Quiescence._ask_followers",
         " and progress.contact >= recent",
         "",
-        tests=(
-            "tests/node/test_fake_clock.py::test_followers_of_a_leader_that_hears_nothing_elect_another_one_in_time",
-        ),
+        tests=("tests/node/test_fake_clock.py::test_followers_replace_a_leader_that_can_send_but_not_receive",),
     ),
     Mutant(
         "fragments are joined in the wrong order",
@@ -309,7 +303,7 @@ MUTANTS = (
         "                self._start_watching()\n                return True\n",
         "                threads.start(self._name, self._serve, _Role.RUNNING)\n                continue\n",
         tests=(
-            "tests/node/test_thread_limit.py::test_a_loop_that_is_held_up_goes_on_although_no_thread_can_be_started",
+            "tests/node/test_thread_limit.py::test_loop_keeps_running_during_a_blocked_job_although_no_thread_can_be_started",
         ),
     ),
     Mutant(
@@ -318,9 +312,7 @@ MUTANTS = (
         "LoopThread.begin_turn",
         "self._start_watching()",
         "pass",
-        tests=(
-            "tests/node/test_thread_limit.py::test_a_loop_without_a_watch_gets_one_as_soon_as_a_thread_can_be_started",
-        ),
+        tests=("tests/node/test_thread_limit.py::test_loop_gets_a_new_watchdog_thread_as_soon_as_one_can_be_started",),
     ),
     Mutant(
         "a late request ends no rest",
@@ -328,7 +320,7 @@ MUTANTS = (
         "Rest.receive",
         "self.wake(now)",
         "pass",
-        tests=(RESTS + "test_a_silent_leader_is_missed_in_time_after_any_history[python-client]",),
+        tests=(RESTS + "test_silent_leader_is_detected_in_time_after_random_requests_and_outages[python-client]",),
     ),
     Mutant(
         "a node rests on while a peer is busy",
@@ -336,7 +328,7 @@ MUTANTS = (
         "Rest.receive",
         "self._fall_to(Phase.IDLE, now)",
         "pass",
-        tests=(RESTS + "test_a_silent_leader_is_missed_in_time_after_any_history[python-reader]",),
+        tests=(RESTS + "test_silent_leader_is_detected_in_time_after_random_requests_and_outages[python-reader]",),
     ),
     Mutant(
         "a resting node overlooks a missing heartbeat",
@@ -344,7 +336,7 @@ MUTANTS = (
         "Rest._forget_overdue",
         " if last.received_at >= oldest",
         "",
-        tests=(RESTS + "test_a_silent_leader_is_missed_in_time_after_any_history[python-nobody]",),
+        tests=(RESTS + "test_silent_leader_is_detected_in_time_after_random_requests_and_outages[python-nobody]",),
     ),
     Mutant(
         "a node rests beside one that does not",
@@ -352,7 +344,7 @@ MUTANTS = (
         "Rest._phase_of",
         "else Phase.BUSY",
         "else Phase.RESTING",
-        tests=(RESTS + "test_nobody_rests_beside_a_node_that_does_not[python]",),
+        tests=(RESTS + "test_heartbeats_keep_their_full_rate_if_a_node_is_unmetered_or_has_another_timeout[python]",),
     ),
     Mutant(
         "the SIGTERM warning searches from a truncated index",

@@ -643,7 +643,9 @@ MUTANTS = (
         "Succession.on_report",
         " and not self._settings.lease_ms",
         "",
-        tests=("tests/node/peers/test_failover.py::test_with_leases_a_report_shortens_no_wait",),
+        tests=(
+            "tests/node/peers/test_failover.py::test_report_gone_does_not_shorten_the_election_timeout_with_leases",
+        ),
     ),
     Mutant(
         "each voter times the rounds of a succession alone",
@@ -652,7 +654,7 @@ MUTANTS = (
         "group in self._drivers",
         "False",
         tests=(
-            "tests/node/peers/test_failover.py::test_voters_that_notice_the_loss_at_different_times_do_not_split_their_votes",
+            "tests/node/peers/test_failover.py::test_voters_that_miss_the_leader_at_different_times_do_not_split_the_vote",
         ),
     ),
     Mutant(
@@ -661,7 +663,9 @@ MUTANTS = (
         "Subscriber.report_late",
         "in self._nonces",
         "in ()",
-        tests=("tests/node/peers/test_lateness.py::test_a_waiting_request_reveals_the_end_of_an_idle_leader",),
+        tests=(
+            "tests/node/peers/test_lateness.py::test_pending_request_triggers_a_fast_failover_from_a_dead_idle_leader",
+        ),
     ),
     Mutant(
         "a doubt shortens a voter's refusal despite leases",
@@ -669,6 +673,8 @@ MUTANTS = (
         "Raft.doubt_leader",
         "not self._lease",
         "True",
-        tests=("tests/node/peers/test_failover.py::test_with_leases_a_report_shortens_no_wait",),
+        tests=(
+            "tests/node/peers/test_failover.py::test_report_gone_does_not_shorten_the_election_timeout_with_leases",
+        ),
     ),
 )

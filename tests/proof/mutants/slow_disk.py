@@ -10,9 +10,9 @@ def _mutant(name: str, module: str, function: str, old: str, new: str, test: str
     return Mutant(name, module, function, old, new, tests=(f"tests/node/peers/test_slow_disk.py::test_{test}",))
 
 
-_HANDS_OVER = "a_leader_with_a_slow_disk_reports_it_and_hands_over_without_failing_a_write"
+_HANDS_OVER = "leader_reports_its_slow_disk_and_transfers_leadership_without_failing_a_write"
 _NO_ELECTION = "slow_disks_are_reported_and_cost_no_election_unless_a_quorum_is_clearly_faster"
-_IDLE = "an_idle_cluster_notices_the_slow_disk_and_its_recovery_and_then_rests"
+_IDLE = "idle_cluster_detects_a_slow_disk_and_its_recovery_and_then_stops_probing"
 
 MUTANTS = (
     _mutant(
@@ -29,7 +29,7 @@ MUTANTS = (
         "DiskSpeed._end_period",
         " + self._commit.slow_bytes // _BYTES_PER_US",
         "",
-        "large_commits_may_take_longer",
+        "large_commits_may_take_longer_without_a_disk_slow_report",
     ),
     _mutant(
         "a busy host makes a disk slow",
@@ -37,7 +37,7 @@ MUTANTS = (
         "DiskSpeed.tick",
         "not is_punctual",
         "False",
-        "a_busy_host_is_no_slow_disk",
+        "pauses_of_a_busy_host_are_not_reported_as_a_slow_disk",
     ),
     _mutant("an idle disk is never probed", SPEED, "DiskSpeed.tick", "self._needs_probe(now)", "False", _IDLE),
     _mutant("a healthy disk is probed", SPEED, "DiskSpeed.tick", "self._needs_probe(now)", "True", _IDLE),
@@ -47,7 +47,7 @@ MUTANTS = (
         "DiskSpeed.worst_us",
         " or now > self._period_began + 2 * self.period_us",
         "",
-        "what_an_idle_peer_measured_long_ago_does_not_count",
+        "outdated_disk_measurement_of_an_idle_peer_causes_no_leadership_transfer",
     ),
     _mutant(
         "a slow leader hands over to a disk that is a little faster",
@@ -79,7 +79,7 @@ MUTANTS = (
         "SlowLeader._begin_transfer",
         "now < attempts.next_at",
         "False",
-        "a_leadership_that_keeps_coming_back_is_handed_over_ever_more_rarely",
+        "repeated_transfers_to_a_node_with_a_slow_disk_cause_few_elections",
     ),
     _mutant(
         "a node with a slow disk asks for groups",

@@ -324,7 +324,7 @@ MUTANTS = (
         "past=past)",
         'past=past, cluster_id=bytes(16), replaced=b"")',
         tests=(
-            "tests/node/start/test_founding.py::test_a_founder_that_knows_no_id_makes_a_quorum_with_one_that_does[python]",
+            "tests/node/start/test_founding.py::test_initial_member_without_the_cluster_id_forms_a_quorum_with_one_that_has_it[python]",
         ),
     ),
     Mutant(
