@@ -24,11 +24,12 @@ _KEEP_BOTH: Final = (
     "Each side may hold acknowledged writes that the other lacks, so delete no data directory. Stop the writers and "
     'the nodes, copy the directories, and follow "Two logs of one group" in docs/recovery.md.'
 )
-_IF_IT_RUNS: Final = " If it does run, compare the cluster keys with `raftplug doctor`."
+_IF_IT_RUNS: Final = " If it is running, compare the cluster keys with `raftplug doctor`."
 # The other nodes cannot tell a stopped node from one that is cut off, and restarting or emptying would not help that.
 _RESTART: Final = (
-    "If it still runs, it is cut off: read its log, and check its connection and cluster key with `raftplug doctor` on "
-    "its host. Otherwise restart it on its data directory, or start it if it has never run."
+    "If the node is still running, it is cut off: read its log, and check its connection and cluster key with "
+    "`raftplug doctor` on its host. Otherwise restart it with its existing data directory, or start it if it has never "
+    "run."
 )
 
 CODES: Final = {
@@ -38,7 +39,7 @@ CODES: Final = {
     ),
     "node_silent": _Code(
         "The node does not respond, and no other node can tell whether it is running.",
-        "Check that it runs, and its network connection." + _IF_IT_RUNS,
+        "Check that the node is running, and check its network connection." + _IF_IT_RUNS,
     ),
     "node_unreachable": _Code(
         "The node is running, but this client or the other nodes do not hear from it.",
@@ -50,24 +51,24 @@ CODES: Final = {
     ),
     "voter_unreachable": _Code(
         "This node does not hear from a voter, but the other nodes do, or have not confirmed that the voter is down.",
-        "Check that the voter runs, and the connections of both nodes.",
+        "Check that the voter is running, and check the network connections of both nodes.",
     ),
     "not_acknowledging": _Code(
         "A voter runs but does not count toward a quorum: its acknowledgements do not reach the leader, or lag badly.",
-        "Stop no other node meanwhile. If it is catching up, wait. Otherwise check its disk, its cluster key, and its "
-        "connection to the leader in both directions.",
+        "Do not stop any other node for now. If this node is catching up, wait. Otherwise check its disk, its cluster "
+        "key, and its connection to the leader in both directions.",
     ),
     "no_leader": _Code(
         "The node does not hear from a leader, so it can serve neither writes nor linearizable reads.",
-        "If this outlasts an election, check that a majority of the voters run and reach each other.",
+        "If this persists, check that a majority of the voters are running and can reach each other.",
     ),
     "no_quorum": _Code(
         "Too few voters can acknowledge a write to form a majority. The others are silent, or have the named problem.",
-        "Follow the remedies for the named nodes. The group resumes once a majority works.",
+        "Follow the remedies for the named nodes. The group resumes once a majority of the voters are healthy.",
     ),
     "slow_round_trip": _Code(
         "A round trip to a voter takes more than half the election timeout, so elections may fail.",
-        "Raise election_timeout_ms on every node to ten round trips, or shorten the network path.",
+        "Raise election_timeout_ms on every node to ten times the round-trip time, or shorten the network path.",
     ),
     "clock_differs": _Code(
         "The wall clocks of two members differ by more than a second. Unless most voters agree, a wrong time may be "
@@ -94,7 +95,7 @@ CODES: Final = {
     ),
     "directory_empty": _Code(
         "A voter runs on a new data directory instead of its own, so the group tolerates fewer failures.",
-        "Start it on its own data directory. If that is lost, use `raftplug members replace`.",
+        "Start the node with its original data directory. If that directory is lost, use `raftplug members replace`.",
     ),
     "group_waiting": _Code(
         "A group in the node's configuration is not bootstrapped yet. The node's other groups are not affected.",
@@ -102,11 +103,12 @@ CODES: Final = {
     ),
     "group_not_configured": _Code(
         "The group is missing from some members' configuration, so it tolerates fewer failures or has no quorum.",
-        "Restart those nodes with the group, or drop it on all nodes and run `raftplug groups remove`.",
+        "Add the group to those nodes' configuration and restart them, or remove it from every node's configuration "
+        "and run `raftplug groups remove`.",
     ),
     "machine_differs": _Code(
         "Two nodes run different state machines for a group, and no majority has settled which is right.",
-        "Correct the group's machine in the configuration of the node that is wrong, and restart it.",
+        "Correct the group's state machine in the configuration of the node that is wrong, and restart that node.",
     ),
     "two_leaders": _Code("Two nodes lead a group in the same term, so it has two logs.", _KEEP_BOTH),
     "group_split": _Code("A group has two leaders, each with a quorum, and with no voter in common.", _KEEP_BOTH),
@@ -140,7 +142,7 @@ CODES: Final = {
     "disk_stuck": _Code(
         "The disk has not responded for eight election timeouts, so the node acknowledges nothing.",
         "Check the volume and the kernel's log. If the disk does not recover, and the others have a quorum, stop "
-        "the node and give it a new one.",
+        "the node and replace its disk.",
     ),
     "disk_read_only": _Code(
         "The file system of the data directory is read-only, so the node stops at its next write.",
@@ -176,7 +178,7 @@ CODES: Final = {
     ),
     "backup_old": _Code(
         "The group's last backup is older than max_backup_age_ms, or no backup was made within that time.",
-        "Run `raftplug backup`, and find out why the scheduled one fails.",
+        "Run `raftplug backup`, and find out why the scheduled backup fails.",
     ),
     "archive_failed": _Code(
         "The node cannot write to archive_dir, which is full, inaccessible or unresponsive. Client writes continue.",
@@ -185,7 +187,8 @@ CODES: Final = {
     ),
     "archive_gap": _Code(
         "The archive was so far behind that the node compacted entries without archiving them.",
-        "Repair the archive, then run `raftplug backup`: a restore passes the gap only with another node's copy.",
+        "Repair the archive, then run `raftplug backup`. A restore can continue past the gap only with another node's "
+        "copy of the archive.",
     ),
     "quota_reached": _Code(
         "The state is at or close to its quota, so writes that add data are refused.",
@@ -224,11 +227,11 @@ CODES: Final = {
     ),
     "ticks_behind": _Code(
         "Deadlines pass faster than the state machine expires them.",
-        "If this persists, check that the state machine's tick advances due.",
+        "If this persists, check that the state machine's `tick` advances the deadline that `due` returns.",
     ),
     "apply_stuck": _Code(
         "The state machine has been applying one log entry for eight election timeouts without returning.",
-        "If it never returns on any replica, correct the state machine, or stop the nodes and use `raftplug skip`.",
+        "If the entry hangs on every replica, fix the state machine's code, or stop the nodes and use `raftplug skip`.",
     ),
     "entry_held": _Code(
         "The node applies no entries, because the next one is marked to be skipped and the group has not yet decided.",
@@ -241,7 +244,7 @@ CODES: Final = {
     ),
     "state_damaged": _Code(
         "A file of this replica is corrupt. The node rebuilds it from memory, from its log or from another member.",
-        "Stop no other node until the repair has ended. Check the disk, and replace it if the damage returns.",
+        "Do not stop any other node until the repair is done. Check the disk, and replace it if the corruption recurs.",
     ),
     "answers_in_doubt": _Code(
         "A replica executed the named entries on a corrupt file, so their callers may have received wrong results. The "
@@ -251,7 +254,8 @@ CODES: Final = {
     ),
     "diverged": _Code(
         "A replica's state differs from the other replicas', although it runs the same code. No caller sees the state.",
-        "It copies another member's state by itself. Make the state machine deterministic (`raftplug plugins check`).",
+        "The replica copies another member's state automatically. Make the state machine deterministic "
+        "(`raftplug plugins check`).",
     ),
     "code_differs": _Code(
         "A replica's code produces outcomes that differ from the logged ones, so it copies another member's state.",
@@ -293,24 +297,28 @@ CODES: Final = {
     "unknown": _Code("The node reports a problem without a code.", "See the node's log."),
 }
 
-_ON_EMPTY: Final = "start it on an empty one: it joins by itself while a quorum runs"
+_ON_EMPTY: Final = "start the node with an empty directory: it rejoins automatically if the group has a quorum"
 _REMEDIES: Final = {
-    ("node_down", "no_quorum"): f"{_RESTART} No new directory can join without a quorum: if the data of a majority is "
-    'lost, follow "Lost quorum" in docs/recovery.md.',
+    ("node_down", "no_quorum"): f"{_RESTART} A node with a new data directory cannot join without a quorum, so if a "
+    'majority of the voters have lost their data, follow "Lost quorum" in docs/recovery.md.',
     ("node_down", "auto_join"): f"{_RESTART} If its data is lost, {_ON_EMPTY}. If its host is lost, start a new node "
     "and use `raftplug members replace`.",
     ("voter_dead", "auto_join"): f"Restart that node, or reconnect it. If its data directory is lost, {_ON_EMPTY}.",
     ("entries_lost", "auto_join"): f"If the others have a quorum, stop that member, move its data directory away, "
     f"and {_ON_EMPTY}.",
     ("not_member", "auto_join"): "Start the other members. If this node was removed, use `raftplug members add`.",
-    ("directory_empty", "auto_join"): "It joins by itself while a quorum runs. Check that its data_dir is right.",
-    ("node_silent", "redis"): "Check that it runs and reaches Redis." + _IF_IT_RUNS,
+    ("directory_empty", "auto_join"): "The node rejoins automatically if the group has a quorum. Check that its "
+    "data_dir is correct.",
+    ("node_silent", "redis"): "Check that the node is running and can reach Redis." + _IF_IT_RUNS,
     ("node_unreachable", "redis"): "Check its connection to Redis.",
     ("node_unreachable", "tcp"): "Check its listen and advertise options, its firewall, and its limit of open files.",
 }
 """Remedies that replace a code's default remedy, keyed by (code, trait).
 
 The trait is the node's transport, "auto_join" if that option is set, or "no_quorum" if the group lacks a quorum.
+
+Do not reword the default remedy of a code listed here if nodes send that code.  In the summary of its groups, a node
+sends the default, and the client, which may run another release, recognizes the default by comparing it with its own.
 """
 
 

@@ -7,7 +7,7 @@ import pytest
 from raftplug import Client, Node, codec
 from raftplug.cli.status import _show_details
 from raftplug.client.status import merge_status
-from raftplug.problems import CODES, Problem, columns
+from raftplug.problems import CODES, Problem, columns, fitted
 from raftplug.transport.memory import MemoryCluster
 from support.stored_sum import StoredSum
 
@@ -47,6 +47,29 @@ def test_unresponsive_node_is_reported_as_silent_down_or_unreachable_with_a_reme
     row = codec.decode(codec.encode(status))["nodes"][1]
     assert codes(row) == [code, "redis_error"]
     assert row["problem_details"][0]["remedy"] == CODES[code].remedy
+
+
+@pytest.mark.parametrize(
+    ("code", "sent"),
+    [
+        (
+            "voter_dead",
+            "Restart that node, or restore its connection. If its data directory is lost, use `raftplug members "
+            "replace`.",
+        ),
+        ("entries_lost", "While the others have a quorum, replace that member with `raftplug members replace`."),
+        (
+            "not_member",
+            "Start the other members. If it was removed, use `raftplug members add`; after a lost volume, set "
+            "auto_join.",
+        ),
+        ("node_unreachable", "Check its network connection."),
+    ],
+)
+def test_fitted_recognizes_the_default_remedies_that_other_releases_send(code, sent):
+    (problem,) = fitted([Problem(code, "text", sent)], {"transport": "redis", "auto_join": True})
+    assert problem.remedy != sent
+    assert Problem(code, "text").remedy == sent  # A client of release 0.9.2 compares it with this text.
 
 
 def test_status_prints_a_row_for_a_silent_learner_without_counting_it_as_a_voter(capsys):

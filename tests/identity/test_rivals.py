@@ -93,7 +93,7 @@ def test_rebootstrapped_node_with_different_groups_is_recognized_by_its_peers_op
     groups = dict.fromkeys("ab", Ledger)
     site.start("n2").sleep(1)
     site.kill("n2")
-    with pytest.raises(TransportError, match="exists already on n2"):
+    with pytest.raises(TransportError, match="already exists on n2"):
         site.start("n1", groups=groups)
     site.hub.records.clear()
     write(site.start("n1", groups=groups), "n1", "late")
@@ -341,7 +341,7 @@ def test_new_group_awaiting_bootstrap_logs_no_advice_to_recover(site, caplog):
     write(site.start(), "n1", "kept")
     site.restart("n1", groups=dict.fromkeys("ab", Ledger))
     site.sleep(15)
-    assert "members recover" not in caplog.text and "waits until a majority" in caplog.text
+    assert "members recover" not in caplog.text and "waiting for a majority" in caplog.text
 
 
 @pytest.mark.slow

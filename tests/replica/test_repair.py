@@ -48,7 +48,7 @@ def test_a_damaged_log_is_repaired_by_the_leader(core: Any) -> None:
     world.restart(holder)
     assert (world.raft(holder).log.last_index, world.raft(holder).repairing) == (first - 1, last)
     world.run(1)
-    problem = f"repairs its damaged log: {first - 1} of {last} entries; it cannot lead yet"
+    problem = f"repairing its damaged log: {first - 1} of {last} entries; it cannot lead yet"
     assert problem in world.driver(holder).status()["problems"]
     world.until(lambda: not world.raft(holder).repairing)
     assert world.raft(holder).log.last_index >= last

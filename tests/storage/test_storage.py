@@ -898,7 +898,7 @@ def test_a_used_directory_cannot_be_bootstrapped(disk: Disk) -> None:
 def test_opening_a_new_directory_without_bootstrap_raises_and_creates_no_files(disk: Disk, tmp_path: Path) -> None:
     with pytest.raises(errors.WrongDirectory) as caught:
         disk.open()
-    assert "is new: start with bootstrap=True and peers= to found a cluster, or with join=True" in one_line(caught)
+    assert "is new: start with bootstrap=True and peers= to create a cluster, or with join=True" in one_line(caught)
     assert list(tmp_path.iterdir()) == []
     disk.directory.mkdir()
     with pytest.raises(errors.WrongDirectory):

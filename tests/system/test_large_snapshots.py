@@ -117,7 +117,7 @@ class Large:
     def fetched(self, name: str) -> int | None:
         """How many pieces of a snapshot it has fetched; None when it fetches none."""
         for problem in self.row(name)["problems"]:
-            if problem.startswith("fetches the snapshot"):
+            if problem.startswith("downloading the snapshot"):
                 return int(problem.split(": ")[1].split(" ")[0])
         return None
 

@@ -180,7 +180,7 @@ def test_status_is_short_until_a_node_fails(dev):
     os.kill(int(re.search(r"n1  pid (\d+)", dev)[1]), 9)
     received = wait_until(lambda: "\nn1: down" in (shown := run("status")) and shown, "n1 to be down")
     assert_fits(received)
-    assert "n1: down: no answer, and n2, n3 do not hear it, either." in screen_of(received)
+    assert "n1: down: no response to this client or to n2, n3." in screen_of(received)
 
 
 def test_the_demo_fits(rich, monkeypatch):

@@ -22,6 +22,7 @@ class MigrationFailed(Exception):
     """An adapter's `upgraded` failed without changing the state, so the state machine stays at its earlier version."""
 
 
+# Clients of every release compare the end of the message with this text.
 AFTER_FAILED_MIGRATION = "; if the migration has failed, roll one node back, or see `raftplug status`"
 """The suffix of the error message for a rejected read that could also succeed after a rollback of the code."""
 

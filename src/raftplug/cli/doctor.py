@@ -119,7 +119,7 @@ def _print(checks: list[_Check]) -> None:
     """Print the table of checks.  The reinstall command goes below it, since a wrapped cell cannot be pasted."""
     remedy = reinstall.reinstall_command()
     rows = [
-        [each.check, each.result, each.found, each.advice and each.advice.replace(remedy, "see below")]
+        [each.check, each.result, each.found, each.advice and each.advice.replace(remedy, "the command below")]
         for each in checks
     ]
     output.table(("check", "result", "found", "advice"), rows)
@@ -145,7 +145,7 @@ def _open(url: str, prefix: str, signed: bool) -> Cluster:
 
 def _redis(url: str | None, prefix: str, key: options.KeyOption) -> Iterator[_Check]:
     if url is None:
-        yield _Check("redis", _NOTE, "not checked", "give its URL with --redis")
+        yield _Check("redis", _NOTE, "not checked", "pass --redis URL to check the server")
         return
     signed = key is not None or VARIABLE in os.environ
     cluster = _open(url, prefix, signed)
@@ -156,7 +156,7 @@ def _redis(url: str | None, prefix: str, key: options.KeyOption) -> Iterator[_Ch
         try:
             seen = cluster.examine_server() or {}
         except (TransportError, InvalidArgument) as error:
-            usual = "start it, or correct --redis: nodes need one working server"
+            usual = "start Redis, or correct --redis: nodes need at least one working server"
             yield _Check("redis", _FAIL, str(error), _remedy(str(error), url, prefix) or usual)
             return
     finally:
@@ -167,7 +167,7 @@ def _redis(url: str | None, prefix: str, key: options.KeyOption) -> Iterator[_Ch
 
 def _transport(cluster: Cluster, key: options.KeyOption) -> Iterator[_Check]:
     """Check a transport other than Redis: the result of its own check, and the problems that it reports."""
-    usual = "check --url, and what runs there"
+    usual = "check --url, and the server at that address"
     try:
         trust(cluster, cluster_keys(key))
         seen = cluster.examine_server()
@@ -232,7 +232,7 @@ def _key_and_traffic(key_check: _Check, url: str | None, prefix: str, keys: Sequ
         records = _node_records(url, prefix, keys) if url else []
     except Exception as error:  # A plugin's transport may raise anything.
         yield key_check
-        yield _Check("traffic", _NOTE, "not checked", f"the directory cannot be read: {described(error)}")
+        yield _Check("traffic", _NOTE, "not checked", f"cannot read the nodes' discovery records: {described(error)}")
         return
     claimed = _announced_keys(records)
     believed = [each for each in records if is_authentic(each, keys)]
@@ -272,7 +272,7 @@ def _traffic(reports: Reports) -> Iterator[_Check]:
     else:
         yield _Check("traffic", _OK, describe_traffic(reports))
     if rotation := describe_rotation(reports):
-        advice = "give every node and client old,new, then new,old, then only the new key"
+        advice = "on every node and client, set the keys to 'old,new', then to 'new,old', then to only the new key"
         yield _Check("key rotation", _NOTE, f"unfinished: {rotation}", advice)
 
 
@@ -311,7 +311,7 @@ def _seen(seen: dict[str, Any], url: str) -> Iterator[_Check]:
     if fake := fakeredis_at(url):
         yield _Check("redis version", _NOTE, fake, "it is slow: use Redis or Valkey in production")
     elif version is None:
-        yield _Check("redis version", _NOTE, "not known", "INFO is unavailable: check that it is 6.2 or later")
+        yield _Check("redis version", _NOTE, "not known", "INFO is unavailable: check for Redis 6.2 or later")
     elif tuple(map(int, version.groups())) < _MIN_REDIS_VERSION:
         yield _Check("redis version", _FAIL, str(server), "use Redis 6.2 or later, or Valkey")
     else:
@@ -342,14 +342,14 @@ def _tried(url: str, prefix: str, signed: bool) -> Iterator[_Check]:
 
 def _disk(data_dir: Path | None) -> Iterator[_Check]:
     if data_dir is None:
-        yield _Check("data directory", _NOTE, "not checked", "give it with --data-dir")
+        yield _Check("data directory", _NOTE, "not checked", "pass --data-dir DIR to check its disk")
         return
     require_posix()
     place = data_dir.absolute()
     while not place.exists():  # The directory is not created; its nearest parent is on the same disk.
         place = place.parent
     if not place.is_dir():
-        yield _Check("data directory", _FAIL, f"{place} is not a directory", "give another --data-dir")
+        yield _Check("data directory", _FAIL, f"{place} is not a directory", "choose another --data-dir")
         return
     try:
         refuse_planted(str(place))
@@ -367,7 +367,9 @@ def _disk(data_dir: Path | None) -> Iterator[_Check]:
         advice = "too fast to be durable: data would not survive a power failure; use a real disk"
         yield _Check("fsync", _WARN, found, advice)
     elif median > _SLOW_SYNC_MS:
-        yield _Check("fsync", _NOTE, found, "every write waits for it on a majority: use a faster disk")
+        yield _Check(
+            "fsync", _NOTE, found, "every write waits for an fsync on a majority of the voters: use a faster disk"
+        )
     else:
         yield _Check("fsync", _OK, found)
     space = "the file system reports no size" if free == UNLIMITED else f"{free / (1 << 30):.1f} GiB free"
@@ -426,7 +428,7 @@ def _plugins() -> Iterator[_Check]:
     listing = plugins.listing()  # Listing calls every plugin hook, which is how problems are discovered.
     problems = plugins.problems()
     for problem in problems:
-        yield _Check("plugins", _WARN, problem, "fix or uninstall it: `raftplug plugins` lists all")
+        yield _Check("plugins", _WARN, problem, "fix or uninstall the plugin: `raftplug plugins` lists them all")
     if not problems:
         machines = ", ".join(sorted(name for plugin in listing for name in plugin["machines"])) or "none"
         yield _Check("plugins", _OK, f"{len(listing)} loaded; state machines: {machines}")

@@ -308,6 +308,7 @@ def _run_node(
         leader = node.leader
         following = "no leader yet" if leader is None else "leading" if leader == id else f"following {leader}"
         carried = f"group {node.group}" if len(machines) == 1 else f"{len(machines)} groups"
+        # Scripts and `testing.processes` wait for this line.
         _logger.info("node of %s, %s core, %s", carried, chosen.name, following)
         threads.start("raftplug-ended", control.watch, node)
         control.notifier.ready()
@@ -458,6 +459,7 @@ class _EventLog:
             where = f"group {event.group}: "
             if self._groups > _MAX_LOGGED:
                 return
+        # Scripts wait for these lines, so their wording must not change.
         if event.kind == "leader_changed":
             leader = details["leader"]
             what = "no leader" if leader is None else "leads" if leader == event.node else f"follows {leader}"

@@ -62,7 +62,7 @@ def command(
     have stopped hearing from it.
 
     An unresponsive node is retried until --timeout, unless the other nodes have lost contact with it too. Its row shows
-    "no answer here, but n1 hears it" (running, but unreachable from this client), "down" (unreachable from all
+    "running, but unreachable from this client" (another node hears from it), "down" (unreachable from all
     responding nodes) or "no answer" (state unknown). The code and remedy of each problem follow the table.
     With --json, unresponsive learners are under "silent_learners" instead of "nodes".
 

@@ -113,6 +113,7 @@ class Discovery:
         if found and self.conflict is None:
             self.nodes, self._has_found = found, True
         if is_outlived or (clusters and not self._has_found):
+            # `cli.output.with_first_advice` replaces "open a new client".
             self.gone = "the cluster that this client knew is gone, and another serves the group: open a new client"
         return self._has_found
 
@@ -257,9 +258,9 @@ class Discovery:
         if len(alive) > 1 and not alive[0][1]:
             some, others = (listed(map(str, clusters[key])) for key in alive[:2])
             self.conflict = (
-                f"group {self._group!r} is not founded, since {some} and {others} were started with different peers, "
-                "groups or backups: start all nodes alike, and if one was restored, restore the same backup on the "
-                f"others; if {alive[0][0].hex()} and {alive[1][0].hex()} are two clusters, give one of them "
+                f"group {self._group!r} is not bootstrapped, since {some} and {others} were started with different "
+                "peers, groups or backups: start all nodes alike, and if one was restored, restore the same backup on "
+                f"the others; if {alive[0][0].hex()} and {alive[1][0].hex()} are two clusters, give one of them "
                 "another group= or prefix="
             )
         elif len(alive) > 1:

@@ -36,20 +36,21 @@ _SINCE_MS: Final = 1_000.0
 """The margin for clock skew: a record counts as written after the last contact if it is newer by more than this."""
 _OF_VOTERS: Final = ("voter_dead", "voter_unreachable")
 _NAMED: Final = 3
+# raftplug-http also looks for this prefix.
 _OURS: Final = "this client: "
 _JOINING: Final = Problem(
-    "not_member", "runs on a new data directory, and has not stored the members yet", "If this lasts, see its log."
+    "not_member", "has a new data directory, and has not stored the membership yet", "If this persists, see its log."
 )
-_LOST: Final = Problem("directory_empty", "runs on a new data directory, so it does not vote")
+_LOST: Final = Problem("directory_empty", "is running with a new data directory, so it does not vote")
 _LOST_WITH_QUORUM: Final = Problem(
     _LOST.code,
     _LOST,
-    "Start it on its own data directory. If that is lost, so is the quorum: use `raftplug members recover` on the node "
-    "with the longest log, or restore a backup.",
+    "Start the node with its original data directory. If that directory is lost, so is the quorum: use "
+    "`raftplug members recover` on the node with the longest log, or restore a backup.",
 )
 _OTHER_KEY: Final = (
-    "Give it the key with which the others sign, and send it SIGHUP or restart it. It may have missed a step of a key "
-    "rotation."
+    "Give this node the cluster key that the other nodes sign with, and send it SIGHUP or restart it. It may have "
+    "missed a step of a key rotation."
 )
 
 
@@ -190,7 +191,7 @@ def _add_key_refusal(node: dict[str, Any], rows: Mapping[Id, dict[str, Any]]) ->
     """Add a problem to a node's row if peers report that the node rejects their cluster key."""
     refused = [str(id) for id in sorted(rows, key=_order) if node["id"] in members_in(rows[id], "key_refused_by")]
     if refused:
-        text = f"refuses frames that its cluster key did not sign, and does not hear {listed(refused)}"
+        text = f"refuses frames that its cluster key did not sign, and does not hear from {listed(refused)}"
         node.update(columns([Problem("frames_refused", text, _OTHER_KEY), *problems_in(node)]))
 
 
@@ -363,13 +364,13 @@ def _silent_row(
     announced = f"it announced itself {(age_ms or 0) / 1000:.0f} s ago"
     code = "node_unreachable"
     if hear:
-        text = f"no answer here, but {_named(hear, True)}: it runs, and this client does not hear it"
+        text = f"running, but unreachable from this client: it responds to {_named(hear)}"
     elif not miss:
         code, text = "node_silent", f"no answer; {announced}" if fresh else "no answer"
     elif fresh and contact_ms is not None and (age_ms or 0) + _SINCE_MS < contact_ms:
-        text = f"no answer, and {_named(miss, False)}; but {announced}: it is cut off from them"
+        text = f"cut off: no response to this client or to {_named(miss)}, although {announced}"
     else:
-        code, text = "node_down", f"down: no answer, and {_named(miss, False)}, either"
+        code, text = "node_down", f"down: no response to this client or to {_named(miss)}"
     about_us = [Problem(each.code, f"{_OURS}{each}", each.remedy) for each in coded("transport", problems)]
     found = columns(fitted([Problem(code, text), *about_us], like))
     return {**dict.fromkeys(COLUMNS), "id": id, "contact_ms": contact_ms, **found}
@@ -378,7 +379,9 @@ def _silent_row(
 def _learner_row(id: Id, rows: Mapping[Id, dict[str, Any]], age_ms: float | None) -> dict[str, Any]:
     """Build the row for a learner that did not respond."""
     row = _silent_row(id, rows, age_ms, (), {})
-    remedy = f"Check that it runs. If its id is mistyped, or it is gone for good, run `raftplug members remove {id}`."
+    remedy = (
+        f"Check that it is running. If its id is mistyped or it is gone for good, run `raftplug members remove {id}`."
+    )
     found = columns(Problem(each.code, each, remedy) for each in problems_in(row))
     return {**row, **found, "role": "learner", "liveness": _state(rows, id)}
 
@@ -407,12 +410,9 @@ def _state(rows: Mapping[Id, dict[str, Any]], id: Id) -> str:
     return "dead" if "dead" in states else "suspect"
 
 
-def _named(ids: list[Id], hear: bool) -> str:
+def _named(ids: list[Id]) -> str:
     names = [str(id) for id in sorted(ids, key=_order)]
-    text = ", ".join(names[:_NAMED]) + (f" and {len(names) - _NAMED} more" if len(names) > _NAMED else "")
-    if hear:
-        return f"{text} {'hear' if len(names) > 1 else 'hears'} it"
-    return f"{text} {'do' if len(names) > 1 else 'does'} not hear it"
+    return ", ".join(names[:_NAMED]) + (f" and {len(names) - _NAMED} more" if len(names) > _NAMED else "")
 
 
 def _contacts(rows: Mapping[Id, dict[str, Any]], id: Id) -> tuple[list[Id], list[Id], int | None]:

@@ -41,17 +41,19 @@ from raftplug.identity.verdicts import Found, Join, Refuse, Remedy, Restart, Ver
 from raftplug.wire.description import other_name
 from raftplug.wire.directory_record import NodeRecord, RunHistory
 
-_WATCH: Final = Wait("it waits to see which nodes are running", is_brief=True)
+_WATCH: Final = Wait("checking which nodes are running", is_brief=True)
 ID_IN_USE: Final = "node {} is running with another data directory: stop it, or give this node another id"
-_COPY: Final = "node {} is running, and this data directory is a copy of its own, or another one with its id"
-_FORK: Final = "this data directory has worked under another prefix while its cluster went on here, so one is a copy"
-_BARRED: Final = "this data directory has given way to another cluster under this prefix, and stays refused"
+_COPY: Final = "node {} is running, and this data directory is a copy of that node's, or has the same node id"
+_FORK: Final = "this data directory was used under another prefix while its cluster kept running here, so one is a copy"
+_BARRED: Final = (
+    "this data directory is still refused, because it lost a conflict with another cluster under this prefix"
+)
 # If this node's cluster prevails for one of these reasons, a node with the same id in the other cluster must stop.
 _DISPLACES_TWIN: Final = (Ground.ORDER, Ground.NAME, Ground.SUCCESSION, Ground.ORIGINAL)
 _RECOVERED: Final = "the cluster was recovered without this node, and the recovered node has stopped"
 _KEEP: Final = (
     "Keep this data directory: it may hold the only copy of writes, or of whole groups. Note that take_over=True "
-    "stops the other cluster, and gives up that one's writes; see 'Rival clusters' in the manual"
+    "stops the other cluster, and abandons that cluster's writes; see 'Rival clusters' in the manual"
 )
 
 
@@ -126,8 +128,8 @@ def _try_bootstrap(declared: Declared, observed: Observed, bootstrapped: Side) -
     has_cluster_here = any(node not in rivals and node.id != id for node in bootstrapped)
     if related and not has_cluster_here:
         return Wait(
-            f"{_groups_text(declared)} exists already on {_ids_text(related)}, which does not answer: "
-            "start it; to found a new cluster, use another prefix=, or wait until its record has expired"
+            f"{_groups_text(declared)} already exists on {_ids_text(related)}, which does not answer: start that node; "
+            "to create a new cluster, use another prefix=, or wait until that node's discovery record has expired"
         )
     return Found(names)
 
@@ -275,7 +277,7 @@ def _check_blank(disk: Disk, declared: Declared, observed: Observed, bootstrappe
     if running and not here:  # The cluster has another address, so the node must restart to reach it.
         if disk.may_move:
             return _decide_new(declared, observed, bootstrapped)
-        return Wait(f"it exists already on {_ids_text(bootstrapped)}")
+        return Wait(f"the cluster already exists on {_ids_text(bootstrapped)}")
     joins = declared.auto_join or declared.join  # An earlier start with `bootstrap` may have made the directory.
     if joins and disk.founders and observed.founded:
         return Join(disk.own.names)
@@ -307,15 +309,15 @@ def _decide_initial_member(disk: Disk, declared: Declared, observed: Observed, h
     """
     with_cluster = {*observed.founded, *(node.id for node in here)} - {declared.id}
     if with_cluster:
-        return Wait(f"its data directory is new, and the cluster exists already on {listed(map(str, with_cluster))}")
+        return Wait(f"its data directory is new, and the cluster already exists on {listed(map(str, with_cluster))}")
     # With `auto_join`, empty directories are routine, so a majority is not enough: all must report that they are new.
     absent = set(disk.founders) - {declared.id, *observed.heard}
     if declared.auto_join and absent:
         elsewhere = [node for node in observed.nodes if node.id in absent and node.names != disk.own.names]
         if elsewhere:
             ids = _ids_text(elsewhere)
-            return Wait(f"it waits for {ids}, which was started with other peers or groups, or from a backup")
-        return Wait(f"it waits for {listed(map(str, absent))}, which may hold the cluster's data")
+            return Wait(f"waiting for {ids}, which was started with other peers or groups, or from a backup")
+        return Wait(f"waiting for {listed(map(str, absent))}, which may hold the cluster's data")
     return Found(disk.own.names)
 
 

@@ -104,7 +104,7 @@ class Declared:
                 f"{self.id!r} itself is missing in peers=: list all initial members, the same on every node"
             )
         if self.bootstrap and self.join:
-            raise InvalidArgument("give bootstrap=True to found a cluster, or join=True to become a member of one")
+            raise InvalidArgument("use either bootstrap=True to create a cluster, or join=True to join an existing one")
 
     def peers_digest(self) -> str:
         """Return a digest of `peers`, by which nodes recognize a cluster with the same initial members.

@@ -54,7 +54,7 @@ class Ground(StrEnum):
     SUCCESSION = "it was recovered or restored after this node's cluster was lost, and has acknowledged writes since"
     ORIGINAL = "it is the original, and this node's cluster is a copy that has not replaced it"
     DATA = "it has data, and this node's cluster has none"
-    GROWTH = "it has grown, and this node belongs to a second founding of it"
+    GROWTH = "it has grown, and this node belongs to a duplicate that was bootstrapped separately"
 
 
 RULES: Final[dict[Ground, Callable[[Facts, Facts], bool]]] = {

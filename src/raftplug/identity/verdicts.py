@@ -56,7 +56,7 @@ class Remedy(StrEnum):
 
     TAKE_OVER = "If this is the cluster that must serve here, start its nodes once with take_over=True"
     JOIN = "To join that cluster, move this data directory away and start the node on an empty one, with auto_join=True"
-    REVIVE = f"Start the recovered node, unless it runs. {JOIN}"
+    REVIVE = f"Start the recovered node, unless it is already running. {JOIN}"
     GO_BACK = "Start the node with the prefix= and the URL that it had before"
     RESTORE = (
         "Both are copies of one cluster, from different backups or with different peers: "

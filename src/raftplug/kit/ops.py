@@ -70,6 +70,7 @@ class Ops:
         op = request.get("op") if type(request) is dict else None
         if type(op) is not str or op not in self._operations:
             known = ", ".join(self._operations)
+            # Clients of every release parse this text, up to the list of operations.
             raise self._error(f'a dict like {{"op": …}} is wanted, with one of {known}, not {short(request)}')
         return self.fields(op, request)
 
@@ -126,6 +127,7 @@ def _field(check: Check) -> Field:
 
 
 def _unknown(op: str, name: Any) -> ValueError:
+    # The plugins' clients look for ": unknown field " and the name, to recognize an older state machine.
     return ValueError(f"{op}: unknown field {short(name)}")
 
 
@@ -145,6 +147,7 @@ def of_type(kind: type, name: str | None = None) -> Field:
 
     def check(value: Any, what: str) -> None:
         if type(value) is not kind:
+            # The client of raftplug-kv looks for " must be bytes, not ".
             raise ValueError(f"{what} must be {name or kind.__name__}, not {short(value)}")
 
     return Field(check, kind)

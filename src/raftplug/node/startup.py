@@ -182,7 +182,7 @@ class Startup:
         """After a successful startup, log its warnings and record the data directory's current location."""
         plan = self._plan
         if forgotten := self._loop.registry.groups.forgotten():
-            text = "the data directory has groups that were not given, and are not started: %s"
+            text = "the data directory has groups that this node is not configured for, so they are not started: %s"
             _logger.warning(text, listed(forgotten))
         if plan.unsigned_warning is not None:
             _logger.warning("%s", plan.unsigned_warning)
@@ -326,7 +326,7 @@ class Startup:
         """
         runtime = self._runtime
         old_loop = self._loop
-        _logger.warning("%s has no data, and joins the cluster that it has found", runtime.id)
+        _logger.warning("%s has no data, so it is joining the existing cluster that it found", runtime.id)
         old_loop.close()
         old_loop.close_archive()
         if old_loop.cluster_id is not None:

@@ -162,6 +162,7 @@ class Teardown:
         unsaved = dict(self._shutdown.unsaved)  # A copy, since the loop's thread may be in a step.
         for reason in dict.fromkeys(unsaved.values()):
             groups = listed(group for group in unsaved if unsaved[group] == reason)
+            # A benchmark looks for "no final snapshot".
             text = "node %s made no final snapshot of %s, because %s: the next start replays the log"
             _logger.warning(text, self._runtime.id, groups, reason)
 

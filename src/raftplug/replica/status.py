@@ -211,14 +211,14 @@ def _recovery_problems(driver: Driver) -> Iterator[Problem]:
     if raft.repairing:
         progress = f"{raft.log.last_index:,} of {raft.repairing:,} entries"
         remedy = _REPAIR_NEEDS_LEADER if raft.leader is None else None
-        yield Problem("log_repair", f"repairs its damaged log: {progress}; it cannot lead yet", remedy)
+        yield Problem("log_repair", f"repairing its damaged log: {progress}; it cannot lead yet", remedy)
     download = driver.installer.download
     loading = driver.installer.loading
     if download is not None:
-        pieces = f"{download.have} of {download.snapshot.count} pieces are here"
-        yield Problem("snapshot_install", f"fetches the snapshot at {download.snapshot.index}: {pieces}")
+        pieces = f"{download.have} of {download.snapshot.count} pieces received"
+        yield Problem("snapshot_install", f"downloading the snapshot at index {download.snapshot.index}: {pieces}")
     elif loading is not None and driver.failure.problem is None:
-        yield Problem("snapshot_install", f"loads the snapshot at {loading.snapshot.index}")
+        yield Problem("snapshot_install", f"loading the snapshot at index {loading.snapshot.index}")
 
 
 def own_problems(driver: Driver) -> list[Problem]:
@@ -338,14 +338,14 @@ def _connectivity(driver: Driver, peers: list[dict[str, Any]]) -> Iterator[Probl
         round_trip_ms = (peer["round_trip_us"] or 0) // 1000
         # Learners and witnesses never campaign, so `raft.leader` stays set even if their leader has gone silent.
         if id == raft.leader and not peer["reachable"]:
-            yield Problem("no_leader", f"does not hear its leader {id}")
+            yield Problem("no_leader", f"does not hear from its leader {id}")
         if not raft.configuration.is_voter(id):
             continue
         if peer["state"] == "dead":
-            yield Problem("voter_dead", f"voter {id} is dead: the other nodes do not hear it either")
+            yield Problem("voter_dead", f"voter {id} is dead: the other nodes do not hear from it either")
         elif not peer["reachable"]:
             others = ", but another node does" if peer["state"] == "alive" else ""
-            yield Problem("voter_unreachable", f"does not hear voter {id}{others}")
+            yield Problem("voter_unreachable", f"does not hear from voter {id}{others}")
         elif 2 * round_trip_ms > timeout_ms:
             text = f"a round trip to {id} takes {round_trip_ms} ms, and election_timeout_ms is {timeout_ms}"
             yield Problem("slow_round_trip", text)

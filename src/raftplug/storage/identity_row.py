@@ -31,7 +31,7 @@ _LENGTHS: Final = (5, 7, 9)  # Earlier releases stored fewer fields.
 
 def new_directory(where: str) -> WrongDirectory:
     """Return the error to raise when startup requires a used directory but finds a new one."""
-    what = "start with bootstrap=True and peers= to found a cluster, or with join=True to become a member of one"
+    what = "start with bootstrap=True and peers= to create a cluster, or with join=True to join an existing one"
     return WrongDirectory(f"{where} is new: {what}")
 
 

@@ -28,6 +28,7 @@ _REQUEST: Final = Struct("<32sI")  # The snapshot's digest, and the piece's numb
 _ANSWER: Final = Struct("<32sIBI")  # The same, `_HERE` or `_GONE`, and the checksum of the data, which follows.
 END_NUMBER: Final = (1 << 32) - 1
 """Sent in place of a piece number to say that the download has ended."""
+# Clients of every release look for this text.
 NO_ROOM: Final = "there is no room for"
 """The start of the error message that refuses a snapshot because it does not fit on the node's disk."""
 _HERE: Final = 1

@@ -71,6 +71,7 @@ class TypedMachine(Adapter):
         try:
             return self.types.encode(result)
         except InvalidTransition as error:
+            # This text is a logged outcome, and the state machine test kit looks for "the result: ".
             raise InvalidTransition(f"the result: {error}") from None
 
     def _apply_batch(self, method: Callable[..., Any], transitions: list[Any], *at: Any) -> Any:

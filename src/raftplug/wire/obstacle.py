@@ -15,7 +15,7 @@ from raftplug.problems import Problem
 
 OF_DISK: Final = ("disk_full", "disk_stuck", "disk_read_only")
 """The problems that keep a node from acknowledging writes in any group."""
-WAITING: Final = Problem("group_waiting", "it is not founded yet")
+WAITING: Final = Problem("group_waiting", "the group is not bootstrapped yet")
 """The obstacle of a group that a rolling restart is adding.  It fails no health check, or the restart would stall."""
 NOT_ACKNOWLEDGING: Final = "not_acknowledging"
 """The problem code for a voter whose acknowledgements do not reach the leader, whatever the cause."""

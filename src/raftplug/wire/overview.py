@@ -9,6 +9,7 @@ from raftplug._base.ids import Id
 
 MOST_ROWS: Final = 100
 MOST_PROBLEMS: Final = 3  # Per row.
+# Clients of every release compare these states.
 UNAVAILABLE: Final = ("failed", "no quorum", "no leader", "not started", "unknown")
 STATES: Final = (*UNAVAILABLE, "degraded", "waiting", "ok")
 """The possible states of a group, worst first."""

@@ -175,7 +175,7 @@ def test_remedies_suggest_neither_redis_on_other_transports_nor_replace_with_aut
     ("row", "advice"),
     [
         ({"peers": [[2, 9, True]], "auto_join": False}, "members replace"),
-        ({"peers": [[2, 9, True]], "auto_join": True}, "joins by itself"),
+        ({"peers": [[2, 9, True]], "auto_join": True}, "rejoins automatically"),
         ({"peers": [[2, 9, True]], "auto_join": True}, "members replace"),
         ({"peers": [[2, 9, True]], "auto_join": True, "voters": [1, 2]}, "Lost quorum"),
         ({"peers": [[2, 9, False]], "transport": "redis"}, "Redis"),
@@ -193,7 +193,9 @@ def test_node_down_remedy_first_covers_a_partitioned_node(auto_join, voters):
     row = {"voters": voters, "peers": [[2, 9, True]], "auto_join": auto_join}
     (problem,) = problems_in(merge_status("g", dict.fromkeys((1, 3), row), {2})["nodes"][1])
     assert problem.code == "node_down"
-    assert re.match(r"If it still runs, it is cut off: .*`raftplug doctor`.* Otherwise restart it", problem.remedy)
+    assert re.match(
+        r"If the node is still running, it is cut off: .*`raftplug doctor`.* Otherwise restart it", problem.remedy
+    )
 
 
 def test_every_problem_code_matches_exactly_one_alert_rule():

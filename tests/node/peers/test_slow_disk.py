@@ -108,7 +108,7 @@ def test_leader_with_a_much_slower_disk_transfers_leadership_even_to_a_slow_disk
     elections = world.elections()  # An election needs two syncs, so on these disks it may take a second term.
     world.write_for(10)
     assert world.elections() == elections
-    assert caplog.text.count("it hands leadership to") == 1
+    assert caplog.text.count("is slow: transferring leadership to") == 1
 
 
 @pytest.mark.slow

@@ -205,4 +205,4 @@ def test_waiting_group_names_the_nodes_that_need_an_upgrade(both, monkeypatch):
     monkeypatch.setattr("raftplug.node.registry.list_writer.choose_initial_members", lambda *_: None)
     restart(both, IDS[:2], "abc")
     both.sleep(3)
-    assert any("waits for the upgrade of n3," in each for each in both.nodes["n1"].status("c")["problems"])
+    assert any("waiting for the upgrade of n3," in each for each in both.nodes["n1"].status("c")["problems"])

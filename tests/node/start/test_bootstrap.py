@@ -81,7 +81,7 @@ def test_discovery_record_of_a_silent_peer_of_a_restored_cluster_prevents_bootst
     record = {"id": "n3", "cluster": "1" * 32, "founded": "2" * 32, "groups": ["b"]}
     with contextlib.closing(open_memory(url, own_id="n3", cluster=bytes(16))) as silent:
         silent.announce(record)
-        with pytest.raises(startup_checks.ClusterNotFound, match="exists already on n3"):
+        with pytest.raises(startup_checks.ClusterNotFound, match="already exists on n3"):
             start("n1", peers=IDS)
 
 

@@ -128,7 +128,7 @@ def test_new_node_that_sees_a_cluster_drops_only_votes_that_could_elect_an_empty
     node.founders = ["c"]
     assert not any(map(passes, electing)) and not passes(PRE_VOTE_RESPONSE, "c", index=1)
     assert passes(APPEND) and passes(PRE_VOTE_RESPONSE, flag=False) and passes(VOTE, index=1) and passes(VOTE, "c")
-    assert "exists already on c" in node.problem() and node.joining.problems("unknown") == []
+    assert "already exists on c" in node.problem() and node.joining.problems("unknown") == []
 
 
 @pytest.mark.parametrize("end", ["cluster id", "entry", "joined"])
@@ -166,14 +166,14 @@ def test_only_the_record_of_another_bootstrapped_node_of_this_cluster_prevents_b
     assert not node.problem()
     node.record("c", groups=["g", ["no name"]])
     node.tick()
-    assert "exists already on c" in node.problem() and not node.greeted
+    assert "already exists on c" in node.problem() and not node.greeted
 
 
 @pytest.mark.parametrize("automatic", [False, True])
 def test_bootstrap_waits_for_all_initial_members_only_with_auto_join(core, automatic):
     node = Newcomer(core, automatic)
     node.heard = ["b"]
-    assert node.driver.passes(VOTE) != automatic and ("waits for c," in node.problem()) == automatic
+    assert node.driver.passes(VOTE) != automatic and ("waiting for c," in node.problem()) == automatic
     node.heard = ["b", "c"]
     assert node.driver.passes(VOTE)
 
@@ -270,4 +270,4 @@ def test_joining_node_stops_after_twenty_consecutive_responses_that_its_id_is_ta
 def test_waiting_to_join_is_logged_once_after_three_timeouts(applicant, caplog):
     for after, count in ((0, 0), (3 * TIMEOUT - 1, 0), (1, 1), (3 * TIMEOUT, 1)):
         applicant.tick(after)
-        assert sum("waits to join" in each.message for each in caplog.records) == count
+        assert sum("is waiting to join" in each.message for each in caplog.records) == count

@@ -233,7 +233,7 @@ def test_follower_that_lost_acknowledged_entries_is_reported_and_stops(
     world.run(200)
     acknowledged = world.driver(leader, group).raft.progress[follower].match
     world.restart(follower, older)
-    with pytest.raises(WrongDirectory, match="may lack what that one acknowledged"):
+    with pytest.raises(WrongDirectory, match=r"may lack entries that \w+ has acknowledged"):
         world.run(3_000)
     assert ("raftplug_lost_entries", {"replica": follower, "acknowledged": acknowledged}) in [
         (name, {key: each[key] for key in ("replica", "acknowledged") if key in each}) for name, each in world.events

@@ -308,6 +308,7 @@ class Connection:
 
     def _check(self) -> None:
         if self._closed:
+            # The SQLAlchemy dialect looks for "closed database".
             raise refusal(ProgrammingError, "Cannot operate on a closed database.")
 
     @contextmanager

@@ -84,6 +84,7 @@ def alters(mode: Mode, revision: int, action: int, first: Any, second: Any, data
             if mode is not Mode.ROWS:
                 return False
         elif name not in _WRITABLE:
+            # Clients parse this text (see errors.py).
             unsupported(f"this form of PRAGMA {name}")
     if mode is Mode.READ or mode is Mode.ROWS:
         raise NotReadOnly

@@ -92,6 +92,7 @@ class StoredTypes:
             misfit = _Fit(allows_none, allows_enum_values).misfit(value, self._annotations[place], _DEPTH)
             if misfit is not None:
                 title = f"{kind.__name__}.{name_of(place)}"
+                # `rehearsal.misfits` replaces " is now " in this text.
                 found[place] = f"{title} is now annotated as {self.texts[place]}, which a stored {misfit} does not fit"
         return found
 

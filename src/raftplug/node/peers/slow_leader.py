@@ -131,7 +131,9 @@ class SlowLeader:
             return
         # Vary the successor by group, and also by attempt, since a candidate may be unable to win.
         successor = candidates[(group_number(driver.group) + attempts.number) % len(candidates)]
-        _logger.warning("group %s: the disk of this node is slow: it hands leadership to %s", driver.group, successor)
+        _logger.warning(
+            "group %s: the disk of this node is slow: transferring leadership to %s", driver.group, successor
+        )
         if driver.ticks is not None:
             driver.ticks.save()
         raft.transfer(successor)

@@ -235,7 +235,9 @@ class Timekeeper:
         successors = [id for id in answering if id in opponents and id not in self._peers.lost]
         if successors:
             successor = successors[attempts % len(successors)]  # Rotate, since a successor may be unable to win.
-            _logger.warning("group %s: %s; %s hands over to %s", driver.group, _own(opponents), driver.id, successor)
+            _logger.warning(
+                "group %s: %s; %s is transferring leadership to %s", driver.group, _own(opponents), driver.id, successor
+            )
             raft.transfer(successor)
 
     def _begin_pause(self, group: str, now: int) -> int:

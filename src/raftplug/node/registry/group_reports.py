@@ -53,6 +53,7 @@ def _state(entry: GroupEntry, is_configured: bool) -> str:
         return "removed"
     if not entry.is_founded:
         return "waiting"
+    # Clients and commands compare these states.
     return "active" if is_configured else "not started"
 
 
@@ -65,20 +66,20 @@ def why_waiting(known: KnownGroups, group: str) -> str | None:
     if group not in known.unannounced() or any(group in profile.stored for profile in known.profiles.all()):
         return None
     if known.entry(group).is_founded:
-        return None if known.is_memberless(group) else "its founders elect their first leader"
+        return None if known.is_memberless(group) else "its initial members are electing their first leader"
     if group not in known.entries and len(known.entries) >= MOST_GROUPS:
         return f"a cluster lists at most {MOST_GROUPS:,} groups, including removed ones"
 
     holder = known.drivers.get(known.first_groups[0]) if known.first_groups else None
     if holder is None:
-        return "it waits for the cluster's other groups"
+        return "waiting for the cluster's other groups"
     configuration = holder.raft.configuration
     if unreported := unreported_members(configuration, description_of(configuration).services):
-        return f"it waits until {listed(unreported)} has run raftplug 0.3.0 or later"
+        return f"waiting until {listed(unreported)} has run raftplug 0.3.0 or later"
 
     candidates = known.member_sets(configuration)
     if not any(deciding.agreed_machine(group, members, known.nodes, is_allowed=True) for members in candidates):
-        return f"it waits until a majority of {listed(map(str, configuration.voters))} has it, with one machine"
+        return f"waiting for a majority of {listed(map(str, configuration.voters))} to list it with the same machine"
     is_listed = group in known.entries
     if not any(deciding.agreed_machine(group, members, known.nodes, is_allowed=is_listed) for members in candidates):
         return f"no node has bootstrap set: run `raftplug groups add {group}`"
@@ -100,7 +101,7 @@ def _why_undecided(known: KnownGroups, first_group: str) -> str:
             if profile.stored and not profile.newest.epoch and not profile.holders
         ]
         upgrade = f"the upgrade of {listed(outdated)}, or for " if outdated else ""
-        return f"it waits for {upgrade}the leader of group {decider.group or first_group}"
+        return f"waiting for {upgrade}the leader of group {decider.group or first_group}"
 
     remedy = f"`raftplug groups remove {decider.group}` with force=True"
     if not known.entry(decider.group).is_removed:

@@ -128,8 +128,8 @@ class Registry:
         if declared not in ("", stored, self._declared.renamed.get(stored)):
             raise WrongDirectory(
                 f"this data belongs to the cluster {stored!r}, but the node is configured for "
-                f"{declared!r}: correct cluster=; to rename the cluster, give every node "
-                f"renamed= with {stored}={declared}"
+                f"{declared!r}: correct cluster=; to rename the cluster, set renamed= to "
+                f"{stored}={declared} on every node"
             )
         names = [name for name in dict.fromkeys((declared, stored)) if name]
         if names != self.names:
@@ -151,10 +151,11 @@ class Registry:
 
     def _wrong_machine_error(self, group: str, fact: str, theirs: MachineName) -> WrongDirectory:
         own = self._machines[group]
+        # `raftplug dev` looks for "correct the group's machine".
         return WrongDirectory(
             f"group {group!r} {fact}, but this node is configured for {own}: correct the group's machine. "
-            f"Only if {own} is the same machine with a new name, give every node renamed= with {theirs}={own}; "
-            "any other machine misreads the data"
+            f"Only if {own} is the same machine with a new name, set renamed= to {theirs}={own} on every node; "
+            "any other machine would misread the data"
         )
 
     def _differing_machines(self, group: str, configuration: Configuration) -> dict[Id, MachineName]:
@@ -346,7 +347,7 @@ class Registry:
                 problems.append(Problem("machine_differs", text))
         reason = self.groups.obstacle(group)
         if reason is not None:
-            problems.append(Problem("group_waiting", f"the group is not founded yet: {reason}"))
+            problems.append(Problem("group_waiting", f"the group is not bootstrapped yet: {reason}"))
         elif absent := self._unconfigured(group):
             text = f"the group is missing from the configuration of {listed(map(str, absent))}"
             problems.append(Problem("group_not_configured", text))

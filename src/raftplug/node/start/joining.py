@@ -67,7 +67,7 @@ class _Application:
         taken: how many consecutive responses have said that another process has this node's id.
     """
 
-    reason: str = "it is looking for the leader"
+    reason: str = "looking for the leader"
     answer: Future | None = None
     ask_at: int = 0
     taken: int = 0
@@ -149,10 +149,10 @@ class Joining:
     def problems(self, group: str) -> list[Problem]:
         """Return the reason why this node is not yet participating in the group, if there is one."""
         if group in self._applications:
-            return [Problem("not_member", f"{self._id} waits to join: {self._applications[group].reason}")]
+            return [Problem("not_member", f"{self._id} is waiting to join: {self._applications[group].reason}")]
         driver = self._screened.get(group)
         if driver is not None and self._awaits_first_entry(driver) and isinstance(self._verdict, Wait):
-            return [Problem("not_member", f"{self._id} founds no cluster: {self._verdict.reason}")]
+            return [Problem("not_member", f"{self._id} is not bootstrapping a cluster: {self._verdict.reason}")]
         return []
 
     def own(self) -> NodeRecord:
@@ -349,7 +349,7 @@ class Joining:
             return True  # The verdict stays, so messages are still dropped, and the next call tries again.
         self._initial_members = set()
         self._verdict = Restart()
-        _logger.info("%s: the cluster exists already; this node joins it", self._id)
+        _logger.info("%s: the cluster already exists; joining it", self._id)
         for driver in self.drivers.values():
             self.mark_ready(driver)
             driver.raft.joined = True
@@ -418,12 +418,12 @@ class Joining:
             return
         if error is not None:
             obstacle = self.obstacle(group)
-            application.reason = f"the group is not founded yet: {obstacle}" if obstacle else _NO_LEADER
+            application.reason = f"the group is not bootstrapped yet: {obstacle}" if obstacle else _NO_LEADER
             return
         match answer.result(0):
             case [state, _] if state == JoinState.ADMITTED:
                 del self._applications[group]
-                _logger.info("group %s: %s was admitted, and catches up", group, self._id)
+                _logger.info("group %s: %s was admitted, and is catching up", group, self._id)
             case [state, str(reason)]:
                 application.reason = reason
                 application.taken = application.taken + 1 if state == JoinState.TAKEN else 0

@@ -119,7 +119,7 @@ class StartupChecks:
         declared = self.declared
         members = {str(node.id) for node in nodes if node.cluster_id and node.names == address}
         if members and declared.peers and not declared.name and members.isdisjoint(map(str, declared.peers)):
-            text = "%s joins a cluster that has none of its peers (it has %s): set cluster= to keep environments apart"
+            text = "%s is joining a cluster with none of its peers (members: %s): set cluster= to separate environments"
             _logger.warning(text, declared.id, listed(members))
 
     def check_used(self, storage: Storage, path: str | None, last_location: LastLocation) -> None:
@@ -287,7 +287,7 @@ def warn_of_case(declared: Declared) -> None:
     for peer in declared.peers:
         if str(peer) != str(id) and str(peer).casefold() == str(id).casefold():
             _logger.warning(
-                "%s joins as a further member, beside %s in peers=: "
+                "%s is joining as an additional member, although peers= lists %s: "
                 "case matters in ids, so correct the spelling if both mean the same node",
                 id,
                 peer,

@@ -111,10 +111,11 @@ class Handshake:
             # The item must name this exact process, so that an old frame cannot stop a later process.
             if kind == DISPLACED and body == incarnation(self.sender.directory_id, self.sender.nonce):
                 raise WrongDirectory(
-                    f"the others know {id} by another data directory; this one is new, or old, or a copy, and may "
-                    f"lack what that one acknowledged. If that one is lost, run `raftplug members replace {id} {id}`, "
-                    "and while it waits, start with join=True on a new directory; "
-                    "or start with auto_join=True on a new directory. Keep this one until the node has caught up"
+                    f"the others know {id} by another data directory: this directory is new, outdated or a copy, so it "
+                    f"may lack entries that {id} has acknowledged. If the original directory is lost, run "
+                    f"`raftplug members replace {id} {id}`, and while that command waits, start the node with "
+                    "join=True on a new directory; or start it with auto_join=True on a new directory. "
+                    "Keep the current directory until the node has caught up"
                 )
             if kind == RENEW:
                 self.sender.sequence = sequence_to_use(body, self.sender)

@@ -208,6 +208,7 @@ class Resync:
         self._context.replica_status.change(Status.UNLOADED, failed is not None, lambda: Diverged(need))
         if self._began is not None:
             if failed is None:
+                # Benchmarks parse this line.
                 text = "group %s: this replica has copied the state at entry %d, as %s (%d bytes)"
                 form = "changed rows" if self._is_patched else "a whole"
                 _logger.info(text, group, index, form, self._loaded_bytes)

@@ -95,4 +95,5 @@ class Trial:
 
     def problem(self) -> Problem | None:
         """Return a problem if the last trial has failed."""
+        # The deployment simulator looks for "in a trial".
         return None if self._failure is None else Problem("migration_failed", f"in a trial, {self._failure}", _REMEDY)

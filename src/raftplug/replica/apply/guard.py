@@ -69,6 +69,7 @@ class MachineGuard:
             raise raised  # The user is ending the process; the state machine is not at fault.
         culprit = f"{method} of {type_name(self._machine)}"
         if snapshot is None:
+            # `rehearsal.replica` removes the suffix ", and start this node again".
             text = f"{culprit} raised {described(raised)}: correct the machine, and start this node again"
         else:
             verb = "failed:" if issubclass(type(raised), RaftplugError) else "raised"

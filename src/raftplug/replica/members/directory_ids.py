@@ -120,8 +120,8 @@ class DirectoryIds:
     def _describe_loss(self, member: Id) -> str:
         return (
             f"{member} has lost entries that it had acknowledged, up to {self.lost[member]}: its disk is damaged or "
-            f"older. Run `raftplug members replace {member} {member}`, and while it waits, start that node with "
-            "join=True on a new data directory; keep its old directory until it has caught up"
+            f"outdated. Run `raftplug members replace {member} {member}`, and while that command waits, start the node "
+            "with join=True on a new data directory; keep its old directory until it has caught up"
         )
 
     def enter_term(self) -> None:
@@ -266,7 +266,7 @@ class DirectoryIds:
         raft = self._raft
         if not self.joined and raft.configuration.cluster_id and raft.is_displaced():
             raise WrongDirectory(
-                f"group {self._group!r} was founded with another data directory of {raft.id}: if that one is lost, "
-                f"run `raftplug members replace {raft.id} {raft.id}`, and while it waits, start with join=True on a "
-                "new directory; or start with auto_join=True, which does all that"
+                f"group {self._group!r} was bootstrapped with another data directory of {raft.id}: if that directory "
+                f"is lost, run `raftplug members replace {raft.id} {raft.id}`, and while that command waits, start the "
+                "node with join=True on a new directory; or start it with auto_join=True, which does all that"
             )

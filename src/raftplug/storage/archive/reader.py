@@ -202,6 +202,7 @@ def _missing(group: str, first: int, last: int, damage: dict[ArchiveFile, str]) 
     remedy = "add another node's archive, if there is one"
     for file, text in damage.items():
         if file.first <= first <= file.last:
+            # `raftplug verify` cuts this text at "; no other file".
             return ArchiveError(f"{text}; no other file has entry {first}: {remedy}")
     return ArchiveError(
         f"the archive has a gap: it lacks the entries {first} to {last} of group {group!r}; {remedy}; if they were "

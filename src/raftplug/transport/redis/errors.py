@@ -25,6 +25,7 @@ _MAX_CAUSES: Final = 8  # An exception chain may contain a cycle.
 TOO_OLD: Final = "the server is too old: raftplug needs Redis 6.2 or later, or Valkey"
 NO_REDIS: Final = "the server does not speak the Redis protocol: check host and port"
 TIMED_OUT: Final = "no answer within the timeout: is it a Redis, does it run, and is redis:// or rediss:// (TLS) right?"
+# `cli.output.with_first_advice` looks for "connection refused".
 REFUSED: Final = "connection refused: is the server running, and are host and port right?"
 OTHER_MACHINE: Final = (
     "names {host}, which other machines can reach: that needs a cluster key, in RAFTPLUG_CLUSTER_KEY or key="

@@ -19,6 +19,7 @@ from sortedcontainers import SortedList
 from raftplug import ApplyContext
 from raftplug_queue.machine.requests import MAX_VALUE, SECOND
 
+# Clients of every release compare errors with this text.
 PARTS_EXPIRED: Final = "the parts that were sent before have expired"
 _VALUE_BYTES: Final = 400  # The overhead that the quota charges for a value, in addition to its key and data.
 _STAGED_US: Final = 3600 * SECOND  # Unclaimed staged parts expire after this time, since their sender may have died.
