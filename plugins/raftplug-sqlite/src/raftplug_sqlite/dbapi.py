@@ -59,7 +59,7 @@ from raftplug_sqlite.results import Result
 from raftplug_sqlite.session import Session
 from raftplug_sqlite.sharing import share
 from raftplug_sqlite.syntax import CHANGING, is_blank, is_vacuum, verb_of
-from raftplug_sqlite.values import Converter, adapted, converted, detected, with_text_factory
+from raftplug_sqlite.values import Converter, adapted, converted, detected
 
 __all__ = [
     "BINARY",
@@ -219,7 +219,6 @@ class Connection:
 
     Attributes:
         row_factory: the initial `Cursor.row_factory` of the cursors that are created afterwards; None by default.
-        text_factory: converts each text value of a result, which it receives in UTF-8; `str` by default.
         total_changes: the number of rows that this connection's statements have inserted, updated or deleted.
     """
 
@@ -252,8 +251,8 @@ class Connection:
             with _translated():
                 self._shared = share(self, url, group, options)
             url = self._shared.client
-        elif options:
-            warn_once(f"connect() ignores {', '.join(sorted(options))}, because it was given a Client")
+        elif ignored := sorted(name for name, value in options.items() if value is not None):
+            warn_once(f"connect() ignores {', '.join(ignored)}, because it was given a Client")
         self._client, self._detect_types = url, detect_types
         self._session = Session(url, timeout, steps, idle_timeout)
         self._session.set_foreign_keys(
@@ -264,7 +263,6 @@ class Connection:
         self.isolation_level = isolation_level
         if autocommit != LEGACY_TRANSACTION_CONTROL:
             self._autocommit |= _flag(autocommit, "autocommit")
-        self.text_factory: Callable[[bytes], Any] = str
         self.row_factory: Callable[[Any, tuple[Any, ...]], Any] | None = None
 
     def __repr__(self) -> str:
@@ -387,6 +385,8 @@ class Connection:
     def cursor(self, factory: "Callable[[Any], Cursor] | None" = None) -> "Cursor":
         """Return a new cursor on this connection.  `factory`, such as a subclass of `Cursor`, creates it."""
         self._check()
+        if getattr(self, "text_factory", str) is not str:
+            warn_once("raftplug_sqlite ignores text_factory, and always returns text as str")
         cursor = (factory or Cursor)(self)
         if not isinstance(cursor, Cursor):
             raise TypeError(f"factory must return a raftplug_sqlite.Cursor, not {type(cursor).__name__}")
@@ -580,10 +580,7 @@ class Cursor:
             if "cursor" not in self._page:
                 raise StopIteration
             self._fetch()
-        values, converters, text_factory = self._rows.popleft(), self._converters, self.connection.text_factory
-        if text_factory is not str:
-            converters = with_text_factory(values, converters, text_factory)
-        row = converted(values, converters) if converters else tuple(values)
+        row = converted(self._rows.popleft(), self._converters) if self._converters else tuple(self._rows.popleft())
         if self.row_factory is None:
             return row
         return self.row_factory(_described(self.description) if _makes_rows(self.row_factory) else self, row)

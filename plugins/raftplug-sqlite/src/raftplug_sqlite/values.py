@@ -6,7 +6,6 @@ import sqlite3
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache
-from itertools import zip_longest
 from sqlite3 import ProgrammingError
 from typing import Any
 
@@ -36,7 +35,7 @@ _NAMED_PARAMETER = re.compile(
 
 
 def _value(value: Any) -> Any:
-    if type(value) in _PLAIN and (type(value), sqlite3.PrepareProtocol) not in sqlite3.adapters:
+    if type(value) in _PLAIN:
         return value
     value = sqlite3.adapt(value, sqlite3.PrepareProtocol, value)
     if isinstance(value, str):
@@ -87,8 +86,10 @@ def listed(sql: str, parameters: Any) -> Any:
 
 def adapted(sql: str, parameters: Any) -> Any:
     """Return the parameters of a statement as plain data."""
-    is_plain = type(parameters) in (tuple, list) and _PLAIN.issuperset(map(type, parameters))
-    if is_plain and sqlite3.adapters.keys().isdisjoint(_PLAIN_ADAPTERS):
+    if not sqlite3.adapters.keys().isdisjoint(_PLAIN_ADAPTERS):
+        # Applying them would change what existing programs store.  They may be meant for a local database.
+        warn_once("raftplug_sqlite ignores the adapters for None, str, int, float and bytes: convert such values first")
+    if type(parameters) in (tuple, list) and _PLAIN.issuperset(map(type, parameters)):
         return list(parameters)
     if isinstance(parameters, Mapping):
         return {name: _value(value) for name, value in used_entries(sql, parameters).items()}
@@ -146,13 +147,6 @@ def detected(name: str, declared: str | None, detect_types: int) -> tuple[str, C
     if converter is None and detect_types & sqlite3.PARSE_DECLTYPES and declared:
         converter = sqlite3.converters.get(re.split(r"[ (]", declared)[0].upper())
     return name, converter
-
-
-def with_text_factory(row: Sequence[Any], converters: Sequence[Converter], text_factory: Converter) -> list[Converter]:
-    """Return a converter for each value of `row`: that of its column, or else `text_factory` if the value is text."""
-    return [
-        convert or (text_factory if type(value) is str else None) for value, convert in zip_longest(row, converters)
-    ]
 
 
 def converted(row: Sequence[Any], converters: Sequence[Converter]) -> tuple[Any, ...]:
