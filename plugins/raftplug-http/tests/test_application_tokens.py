@@ -32,7 +32,9 @@ async def is_accepted(app, password):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("tokens", [lambda: "secret", lambda: iter(["secret"]), lambda: ["secret"]])
+@pytest.mark.parametrize(
+    "tokens", [lambda: "secret", lambda: "other,secret\n", lambda: iter(["secret"]), lambda: ["secret"]]
+)
 def test_application_accepts_only_a_whole_token_every_time(tokens, node):
     async def attempts():
         app = application(node, "default", tokens())

@@ -46,7 +46,7 @@ def application(node: Node, group: str, tokens: Collection[str] | None = None, l
     from raftplug_http.endpoints import routes_of
 
     if isinstance(tokens, str):
-        tokens = [tokens] if tokens else []
+        tokens = [tokens, *tokens.replace(",", " ").split()] if tokens else []  # As from a file or a variable.
     elif isinstance(tokens, Iterator):  # The first request would use it up.
         tokens = list(tokens)
     return routes_of(node, group, tokens, listener)
