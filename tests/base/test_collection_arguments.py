@@ -90,8 +90,9 @@ def test_plugin_commands_omit_one_taken_name():
     assert list(plugins.commands("status")) == ["s"]
 
 
-def test_emit_table_prints_the_values_of_a_mapping(capsys):
-    cli.emit_table(["name", "city"], [{"city": "Oslo", "name": "Ann"}])
+@pytest.mark.parametrize("row", [{"city": "Oslo", "name": "Ann"}, {"who": "Ann", "where": "Oslo"}])
+def test_emit_table_prints_the_values_of_a_mapping(row, capsys):
+    cli.emit_table(["name", "city"], [row])
     assert capsys.readouterr().out.split() == ["name", "city", "Ann", "Oslo"]
 
 

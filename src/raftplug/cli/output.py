@@ -186,8 +186,12 @@ def emit_table(
             return missing
         return _exact_cell(value) if is_terminal() else _cell(value)
 
-    cells = [[row[name] for name in header] if isinstance(row, Mapping) else row for row in rows]
-    _print_table(_columns(header, cells, shown, may_wrap=False))
+    def cells(row: Sequence[Any] | Mapping[str, Any]) -> Sequence[Any]:
+        if not isinstance(row, Mapping):
+            return row
+        return [row[name] for name in header] if row.keys() >= set(header) else list(row.values())
+
+    _print_table(_columns(header, list(map(cells, rows)), shown, may_wrap=False))
 
 
 @contextmanager
