@@ -60,7 +60,8 @@ class SimulatedHost:
             cluster=link,
             core=run.core,
             wall_ms=lambda: (self.wall_us + run.now) // MS,
-            is_sigterm_handled=lambda: False,  # With a handler, the node would not run the code that warns of this.
+            # The handler appears once the node has started, so the node runs its check, but logs no warning.
+            is_sigterm_handled=lambda: self.link is link,
             **parts,
         )
         if auto_join:
