@@ -30,7 +30,7 @@ def patient(threads, monkeypatch):
     monkeypatch.setattr(query_threads, "_MAX_DELAY_S", 10 * TIMEOUT_S)
     monkeypatch.setattr(query_threads, "_SHORT_CPU_S", TIMEOUT_S)
     threads.submit(lambda: None)
-    wait_until(lambda: threads._takeover_at, "the job has finished")
+    wait_until(lambda: threads._overdue_at, "the job has finished")
     return threads
 
 
@@ -58,6 +58,19 @@ def test_short_jobs_run_in_order_in_one_thread(patient):
     assert len(set(thread_ids)) == 1
 
 
+def test_overdue_runner_keeps_the_queue_if_it_finishes_within_the_grace_period(threads, monkeypatch):
+    monkeypatch.setattr(query_threads, "_MAX_DELAY_S", 0)
+    monkeypatch.setattr(query_threads, "_GRACE_S", 10 * TIMEOUT_S)
+    monkeypatch.setattr(query_threads, "_SHORT_CPU_S", TIMEOUT_S)
+    threads.submit(lambda: None)
+    wait_until(lambda: threads._overdue_at, "the job has finished")
+    release, started = hold(threads), threading.Event()
+    threads.submit(started.set)
+    assert not started.wait(0.05)
+    release.set()
+    assert started.wait(TIMEOUT_S)
+
+
 def test_job_starts_without_delay_when_the_runner_has_finished_but_a_standby_still_waits(patient):
     for _ in range(20):
         finished = threading.Semaphore(0)
@@ -77,13 +90,13 @@ def test_blocked_jobs_run_in_parallel_after_short_ones(threads):
         everyone.wait(TIMEOUT_S)
 
 
-def test_jobs_that_use_much_cpu_time_never_delay_the_next_ones(threads, monkeypatch):
-    monkeypatch.setattr(query_threads, "_MAX_DELAY_S", 10 * TIMEOUT_S)
+def test_jobs_start_without_delay_after_one_that_used_much_cpu_time(patient, monkeypatch):
     monkeypatch.setattr(query_threads, "_SHORT_CPU_S", 0)
+    patient.submit(lambda: None)
     everyone = threading.Barrier(4 + 1)
     for _ in range(3):
         for _ in range(4):
-            threads.submit(partial(everyone.wait, TIMEOUT_S))
+            patient.submit(partial(everyone.wait, TIMEOUT_S))
         everyone.wait(TIMEOUT_S)
 
 
