@@ -48,4 +48,4 @@ def ended(pid: int, patience_s: float = PATIENCE_S) -> int:
         time.sleep(0.01)
     os.kill(pid, signal.SIGKILL)
     os.waitpid(pid, 0)
-    raise AssertionError(f"a child did not end within {patience_s:g} s")
+    raise AssertionError(f"timed out after {patience_s:g} s waiting for the forked child {pid} to exit")

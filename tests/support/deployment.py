@@ -17,6 +17,7 @@ from raftplug._machine.state_machine import Snapshot, StateMachine
 from raftplug.errors import RaftplugError
 from raftplug.testing.clock import VirtualClock
 from raftplug.transport.memory import MemoryHub
+from support.waiting import timed_out
 
 IDS = ("n1", "n2", "n3")
 
@@ -192,13 +193,26 @@ class Deployment:
         self.clock.sleep(seconds)
 
     def until(self, condition, seconds=30):
+        __tracebackhide__ = True
         end = self.clock.monotonic() + seconds
         while True:
-            with contextlib.suppress(RaftplugError):
+            try:
                 if value := condition():
                     return value
-            assert self.clock.monotonic() < end, "it did not happen in time"
+                last = f"the last result was {value!r}"
+            except RaftplugError as error:
+                last = f"the last attempt raised {error!r}"
+            if self.clock.monotonic() >= end:
+                raise timed_out(f"{seconds:g} virtual s", condition, replicas=[last, *self.describe()])
             self.sleep(0.1)
+
+    def describe(self) -> list[str]:
+        """Return lines for a failure message: the nodes that are cut off or have failed, and each replica's state."""
+        from raftplug.testing._descriptions import describe_loops  # Searches also run under earlier releases.
+
+        lines = [f"cut off: {sorted(self.cut, key=str)}"] if self.cut else []
+        lines += [f"{id} has failed: {node.failure!r}" for id, node in self.nodes.items() if node.failure]
+        return lines + describe_loops((id, node._loop) for id, node in self.nodes.items())
 
     def voters(self, group="a"):
         members = self.client(group).members()

@@ -30,7 +30,7 @@ def counting(redis, clients=4, **options):
 
     def progress():
         for own, job, before in zip(results, jobs, list(map(len, results)), strict=True):
-            wait_until(lambda: job.result() if job.done() else len(own) > before + 5, "it counts on")  # noqa: B023
+            wait_until(lambda: job.result() if job.done() else len(own) > before + 5, "6 more writes")  # noqa: B023
 
     with ThreadPoolExecutor(clients) as pool:
         jobs = [pool.submit(count, own) for own in results]

@@ -108,6 +108,9 @@ class FaultyWorld(World):
             if client.id not in self.paused:
                 client.turn()
 
+    def active_faults(self) -> dict[str, Any]:
+        return {**super().active_faults(), "deaf": self.deaf, "paused": self.paused}
+
     def disturb(self) -> None:
         """Begin a fault, or end all of a kind."""
         one = self.chance.choice([*IDS, *(client.id for client in self.users)])

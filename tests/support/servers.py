@@ -96,7 +96,7 @@ class RedisCluster:
         for part in parts[1:]:
             self.clients[0].execute_command("CLUSTER", "MEET", "127.0.0.1", str(part.port))
         for client in self.clients:
-            wait_until(lambda c=client: b"cluster_state:ok" in c.execute_command("CLUSTER", "INFO"), "they have met")
+            wait_until(lambda c=client: b"cluster_state:ok" in c.execute_command("CLUSTER", "INFO"), "Redis Cluster")
 
     @property
     def url(self) -> str:

@@ -56,7 +56,8 @@ class Loop:
     def more_turns(self, count: int) -> None:
         with self.turned:
             until = self.turns + count
-            assert self.turned.wait_for(lambda: self.turns >= until, PATIENCE_S)
+            has_turned = self.turned.wait_for(lambda: self.turns >= until, PATIENCE_S)
+            assert has_turned, f"timed out after {PATIENCE_S:g} s waiting for iteration {until}; it is at {self.turns}"
 
 
 def assert_(condition: bool) -> None:

@@ -19,7 +19,9 @@ from raftplug.node.loop import NodeLoop
 from raftplug.replica.driver import Driver
 from raftplug.storage.records import RecordStorage
 from raftplug.storage.rows import MemoryRows, Put
+from raftplug.testing._descriptions import describe_loops
 from raftplug.transport.memory import MemoryCluster, MemoryHub
+from support.waiting import timed_out
 
 GROUP = "counters"
 IDS = ("n1", "n2", "n3")
@@ -171,11 +173,22 @@ class World:
                 client.turn(self.now)
 
     def until(self, condition: Callable[[], Any], milliseconds: int = 20_000) -> None:
+        __tracebackhide__ = True
         for _ in range(milliseconds):
             if condition():
                 return
             self.run(1)
-        raise AssertionError("it did not happen in time")
+        raise self.timed_out(milliseconds, condition)
+
+    def timed_out(self, milliseconds: float, condition: Callable[[], Any], what: str | None = None) -> AssertionError:
+        """Return the error for a wait that has timed out, with the state of each replica and the active faults."""
+        replicas = describe_loops((id, self.nodes.get(id)) for id in {**self.rows, **self.nodes})
+        faults = [f"{name}: {sorted(ids, key=str)}" for name, ids in self.active_faults().items() if ids]
+        return timed_out(f"{milliseconds:g} virtual ms", condition, what, faults + replicas)
+
+    def active_faults(self) -> dict[str, Any]:
+        """Return the ids of the nodes and clients that each kind of fault currently affects."""
+        return {"cut off": self.cut, "stuck disk": self.stuck}
 
     def result(self, future: Future) -> Any:
         self.until(future.done)

@@ -39,6 +39,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from support import life_load, shapes
 from support.earlier_releases import install_old
 from support.life_load import TIMEOUT_S
+from support.waiting import timed_out
 
 DOCS = Path(__file__).resolve().parents[2] / "docs"
 PAGES = ("operations", "backup", "recovery", "upgrading", "groups", "membership")
@@ -139,7 +140,8 @@ class Deployment:
             for name, each in self.running.items():
                 log = self.log(name)
                 assert each.process.poll() is None and "Traceback" not in log, f"{name}: {log[-2000:]}"
-            assert time.monotonic() < deadline, f"timed out waiting for {what}"
+            if time.monotonic() >= deadline:
+                raise timed_out(f"{TIMEOUT_S:g} s", condition, what)
             time.sleep(0.5)
 
     def applied(self, group):

@@ -17,6 +17,7 @@ import etcd_oracle
 from raftplug_kv import Machine
 
 from raftplug import Node, StateMachine
+from support.waiting import timed_out
 
 
 class Served:
@@ -84,8 +85,9 @@ def wait_until_ready(url: str, context: ssl.SSLContext | None = None) -> None:
         try:
             urllib.request.urlopen(f"{url}/readyz", timeout=5, context=context).close()
             return
-        except OSError:
-            assert time.monotonic() < end
+        except OSError as error:
+            if time.monotonic() >= end:
+                raise timed_out("60 s", wait_until_ready, f"{url}/readyz, which last failed with {error}") from error
             time.sleep(0.05)
 
 

@@ -9,6 +9,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from served import ask, wait_until_ready
 
 from raftplug import Gauge, Node, Settings, StateMachine
+from support.waiting import timed_out
 
 ODD = 'a"\\\n<b>'
 
@@ -57,7 +58,8 @@ def until(condition):
                 return
         except OSError:
             pass
-        assert time.monotonic() < end
+        if time.monotonic() >= end:
+            raise timed_out("60 s", condition)
         time.sleep(0.05)
 
 

@@ -146,7 +146,8 @@ class History:
             if not any(client.running for client in self.world.users):
                 return
             self.world.step()
-        raise AssertionError([steps.__name__ for client in self.world.users for steps in client.running])
+        running = [f"{steps.__name__} of {client.id}" for client in self.world.users for steps in client.running]
+        raise self.world.timed_out(60_000, self.until_all_ended, f"the end of {running}")
 
 
 @click.command()

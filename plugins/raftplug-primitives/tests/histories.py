@@ -201,7 +201,8 @@ class History:
             if not any(client.running for client in self.world.users):
                 return
             self.step()
-        raise AssertionError([steps.__name__ for client in self.world.users for steps in client.running])
+        running = [f"{steps.__name__} of {client.id}" for client in self.world.users for steps in client.running]
+        raise self.world.timed_out(1000 * seconds, self.until_all_ended, f"the end of {running}")
 
     def step(self) -> None:
         self.world.step()

@@ -16,7 +16,7 @@ def started(function):
 
 
 def wait_until_idle(*workers):
-    wait_until(lambda: len(consumers_among(workers)) == len(workers), "the workers are idle")
+    wait_until(lambda: len(consumers_among(workers)) == len(workers), "idle workers")
 
 
 class Inbox(queue.Queue):
@@ -28,7 +28,7 @@ class Inbox(queue.Queue):
 
 def lose_unseen(lock):
     lock.break_lock()
-    wait_until(lambda: "lost" in repr(lock), "the loss is known")
+    wait_until(lambda: "lost" in repr(lock), "the lock to notice its loss")
 
 
 class Gate:

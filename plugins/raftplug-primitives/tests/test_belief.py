@@ -80,7 +80,8 @@ class Two:
     def until(self, condition: Callable[[], bool]) -> None:
         end = self.world.now + 15_000_000
         while not condition():
-            assert self.world.now < end, "it did not happen in time"
+            if self.world.now >= end:
+                raise self.world.timed_out(15_000, condition)
             self.world.step()
             present = [client.id for client in self.world.users if client.lock.is_held()]
             if present != self.believers[-1]:

@@ -102,7 +102,9 @@ class Calls:
         while self.client._loop.requester.pending() or any(
             any(machine.query(query).values()) for machine in self.world.machines.values()
         ):
-            assert self.world.now < until, "there is a ticket left"
+            if self.world.now >= until:
+                queues = {id: machine.query(query) for id, machine in self.world.machines.items()}
+                raise self.world.timed_out(500 * TTL_S, self.no_ticket_is_left, f"empty queues, not {queues}")
             await self.turn()
 
 

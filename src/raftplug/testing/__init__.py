@@ -10,6 +10,7 @@ fixtures.py         pytest fixtures that start a cluster on fakeredis
 kits/               contract checks for a plugin's state machine, transport, service or storage
 simulation/         the simulator
 linearizability.py  a linearizability checker for key-value histories
+_descriptions.py    describes conditions and replicas when a wait times out
 """
 
 from __future__ import annotations

@@ -19,6 +19,7 @@ from raftplug._util.launcher import Launcher, Stop
 from raftplug.arguments import warn_if_one_value
 from raftplug.client.client import Client
 from raftplug.errors import InvalidArgument
+from raftplug.testing._descriptions import describe_status, with_replicas
 from raftplug.transport.embedded_server import EmbeddedServer
 
 _TIMEOUT_S: Final = 60.0
@@ -265,9 +266,9 @@ class NodeProcesses(contextlib.ExitStack):
     def leader(self) -> str:
         """Wait up to a minute until one of `nodes` is the leader, and return its id, or raise AssertionError."""
         until = time.monotonic() + _TIMEOUT_S
-        while (leader := str(self.client.status()["leader"])) not in self.nodes:
+        while (leader := str((status := self.client.status())["leader"])) not in self.nodes:
             if time.monotonic() > until:
-                raise AssertionError("no leader was elected within a minute")
+                raise AssertionError(with_replicas("no leader was elected within a minute", describe_status(status)))
             time.sleep(0.02)
         return leader
 

@@ -17,6 +17,7 @@ from raftplug._util.threads import here
 from raftplug.arguments import LONGEST_S, seconds
 from raftplug.core import Future
 from raftplug.errors import InvalidArgument
+from raftplug.testing._descriptions import describe_condition, describe_loops, with_replicas
 from raftplug.testing.clock import VirtualClock
 from raftplug.testing.nodes import ThreeNodes
 
@@ -133,7 +134,9 @@ class VirtualCluster(ThreeNodes):
         while not (result := condition()):
             waited = self.now() - began
             if waited >= timeout:
-                raise TimeoutError(f"the condition is still false after {timeout:g} virtual seconds")
+                text = f"the condition is still false after {timeout:g} virtual seconds"
+                replicas = describe_loops((id, node._loop) for id, node in self.nodes.items())
+                raise TimeoutError(with_replicas(f"{text}: {describe_condition(condition)}", replicas))
             self.sleep(min(max(0.01, waited / 10), timeout - waited))
         return result
 
