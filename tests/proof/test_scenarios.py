@@ -44,11 +44,13 @@ Safety is checked after every command.
 
 from __future__ import annotations
 
+import difflib
 import json
 import os
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
+from itertools import zip_longest
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -73,6 +75,7 @@ from rules import ELECTION, HEARTBEAT, Disk, Net, step
 
 SCRIPTS = sorted(Path(__file__).parent.joinpath("scenarios").glob("*.txt"))
 REWRITE = os.environ.get("RAFTPLUG_REWRITE_SCENARIOS") == "1"
+CONTEXT_LINES = 20  # How much of the transcript is shown when a command raises.
 KINDS = {
     "pre-vote": 1,
     "pre-vote-answer": 2,
@@ -219,12 +222,18 @@ class Stage(Net):
             self.say(f"  {id}: {', '.join(changes)}")
         raft = self.rafts[id]
         if raft.role == LEADER:
-            assert self.leaders.setdefault(raft.term, id) == id, f"two leaders in term {raft.term}"
-        assert raft.stable <= raft.log.last_index and raft.log.base_index <= raft.commit <= raft.log.last_index
+            first = self.leaders.setdefault(raft.term, id)
+            assert first == id, f"election safety: a term has one leader, but {first} and {id} lead term {raft.term}"
+        assert raft.stable <= raft.log.last_index, f"order: node {id} counts more entries as durable than its log has"
+        assert raft.log.base_index <= raft.commit <= raft.log.last_index, (
+            f"order: the commit index of node {id} is outside its log"
+        )
         for index in range(raft.log.base_index + 1, raft.commit + 1):
             check = raft.log.checksum_at(index)
             self.committed += [-1] * (index - len(self.committed))
-            assert self.committed[index - 1] in (-1, check), f"{id} commits another entry {index}"
+            assert self.committed[index - 1] in (-1, check), (
+                f"state machine safety: node {id} committed a conflicting entry at index {index}"
+            )
             self.committed[index - 1] = check
 
     def entry_text(self, log: Any, index: int) -> str:
@@ -547,35 +556,66 @@ def commands(text: str) -> Iterator[tuple[int, str]]:
             yield number, line
 
 
-def told(text: str, core: Any) -> tuple[str, list[bytes]]:
+def told(script: Path, core: Any) -> tuple[str, list[bytes]]:
     """The script with the outputs that this core gives, and what was sent and written, in bytes."""
     player, lines, raw = Player(core), [], []
-    for line in text.splitlines():
+    for number, line in enumerate(script.read_text().splitlines(), 1):
         if line.startswith(" "):
             continue
         lines.append(line.rstrip())
         if line.strip() and not line.startswith("#"):
-            lines += [f"    {each}" for each in player.play(line)]
+            try:
+                lines += [f"    {each}" for each in player.play(line)]
+            except Exception as error:
+                lines += [f"    {each}" for each in (player.stage.lines if player.stage else ())]
+                heading = f"{script}:{number}: `{line}` failed: {type(error).__name__}: {error}"
+                raise AssertionError("\n".join([heading, *lines[-CONTEXT_LINES:]])) from error
     if player.stage is not None:
         raw = player.stage.raw
     return "\n".join(lines) + "\n", raw
 
 
+def difference(script: Path, actual: str) -> str:
+    """Return the place of the first difference from a script's transcript, and a unified diff; empty if none."""
+    expected, found = script.read_text().splitlines(keepends=True), actual.splitlines(keepends=True)
+    number = next((number for number, (a, b) in enumerate(zip_longest(expected, found), 1) if a != b), None)
+    if number is None:
+        return ""
+    diff = "".join(difflib.unified_diff(expected, found, f"{script.name} (expected)", f"{script.name} (actual)"))
+    return f"{script}:{number}: the output differs from the transcript\n{diff}"
+
+
 @pytest.mark.parametrize("script", SCRIPTS, ids=lambda path: path.stem)
-def test_a_story_goes_as_it_is_told(script: Path, core: SimpleNamespace) -> None:
-    text = script.read_text()
-    now, _ = told(text, core)
+def test_raft_scenario_matches_its_transcript(script: Path, core: SimpleNamespace) -> None:
+    now, _ = told(script, core)
     if REWRITE and core.Raft.__module__ == "raftplug.core.raft":
         script.write_text(now)
-    else:
-        assert now == text
+    elif text := difference(script, now):
+        raise AssertionError(text)
+
+
+def test_scenario_mismatch_is_reported_with_its_file_line_and_diff(tmp_path: Path, core: SimpleNamespace) -> None:
+    script = tmp_path / "wrong.txt"
+    script.write_text("nodes 3\ncampaign 1\nsent\n")
+    lines = told(script, core)[0].splitlines()
+    script.write_text("\n".join([*lines[:-1], "    something else", ""]))
+    report = difference(script, told(script, core)[0]).splitlines()
+    assert report[0] == f"{script}:{len(lines)}: the output differs from the transcript"
+    assert report[-2:] == ["-    something else", f"+{lines[-1]}"]
+
+
+def test_scenario_command_that_raises_is_reported_with_its_file_and_line(tmp_path: Path, core: SimpleNamespace) -> None:
+    script = tmp_path / "wrong.txt"
+    script.write_text("nodes 3\n\n# There is no node 4.\ncampaign 4\n")
+    with pytest.raises(AssertionError, match=r"wrong\.txt:4: `campaign 4` failed"):
+        told(script, core)
 
 
 @pytest.mark.parametrize("script", SCRIPTS, ids=lambda path: path.stem)
 def test_a_story_sends_and_writes_the_same_bytes_on_both_cores(
     script: Path, both_cores: tuple[SimpleNamespace, SimpleNamespace]
 ) -> None:
-    first, second = (told(script.read_text(), core)[1] for core in both_cores)
+    first, second = (told(script, core)[1] for core in both_cores)
     assert first == second
 
 

@@ -166,7 +166,7 @@ MUTANTS = (
         "Raft.step",
         "return  # Later messages raise the term",
         "pass  #",
-        tests=("tests/proof/test_scenarios.py::test_a_story_goes_as_it_is_told[python-forged_term]",),
+        tests=("tests/proof/test_scenarios.py::test_raft_scenario_matches_its_transcript[python-forged_term]",),
     ),
     Mutant(
         "a late rejection is taken for a loss",
@@ -174,7 +174,9 @@ MUTANTS = (
         "Raft._doubt",
         "elif answered >= progress.doubted:",
         "else:",
-        tests=("tests/proof/test_scenarios.py::test_a_story_goes_as_it_is_told[python-acknowledged_entries_are_lost]",),
+        tests=(
+            "tests/proof/test_scenarios.py::test_raft_scenario_matches_its_transcript[python-acknowledged_entries_are_lost]",
+        ),
     ),
     Mutant(
         "a node that lost what it acknowledged is not told",
@@ -202,7 +204,9 @@ MUTANTS = (
         "Raft._adopt",
         "except MalformedMessage:",
         "except KeyError:",
-        tests=("tests/proof/test_scenarios.py::test_a_story_goes_as_it_is_told[python-entry_without_members]",),
+        tests=(
+            "tests/proof/test_scenarios.py::test_raft_scenario_matches_its_transcript[python-entry_without_members]",
+        ),
     ),
     Mutant(
         "who is refused for what it answered is not told why",

@@ -9,7 +9,7 @@ _RULE = "tests/proof/test_rules.py::test_"
 _REPAIR = _RULE + "a_replica_that_repairs_its_log_"
 _NOTICE = "tests/proof/test_removal_notice.py::test_"
 _SHIPPED = "tests/proof/test_known_bugs.py::test_"
-_STORY = "tests/proof/test_scenarios.py::test_a_story_goes_as_it_is_told"
+_STORY = "tests/proof/test_scenarios.py::test_raft_scenario_matches_its_transcript"
 
 MUTANTS = (
     Mutant(
