@@ -55,7 +55,7 @@ class DamagedGroup:
             self.d.sleep(3 * SCRUB_S)
             serves = all([self.answers(id) for id in self.ids])  # noqa: C419 - Each node's answers are checked.
             if obstacle in (Obstacle.NONE, Obstacle.CHECK):
-                assert serves, "the group does not serve"
+                assert serves, f"the group must serve again despite {obstacle}, but does not: {self.d.describe()}"
                 self.keep_writing()
             if not serves:
                 for id in self.ids:
@@ -83,7 +83,9 @@ class DamagedGroup:
             text = f"<{self.random.randbytes(8).hex()}>" + "." * 200
             self.model[key] += text
             answer = self.load.value(self.d.client().propose(self.load.append(key, text), 10))
-            assert answer == self.model[key], f"a write has a wrong answer for {key}"
+            assert answer == self.model[key], (
+                f"a write must return the model's value, but for {key} it returned {answer!r}, not {self.model[key]!r}"
+            )
 
     def keep_writing(self):
         findings = self.findings()
@@ -91,7 +93,7 @@ class DamagedGroup:
             self.write([key])
             self.d.sleep(1)
         assert all(now <= max(1, before) for before, now in zip(findings, self.findings(), strict=True)), (
-            "the rebuilds do not end"
+            f"rebuilds must end, but the nodes' damage counts went from {findings} to {self.findings()}"
         )
 
     def findings(self):
@@ -163,7 +165,10 @@ class DamagedGroup:
         except RaftplugError:
             return False
         wrong = [key for key in KEYS if state[key] != self.model[key]]
-        assert not wrong, f"a repair has changed what was acknowledged: {id} in {wrong}"
+        assert not wrong, (
+            f"a repair must keep every acknowledged write, but on {id} the keys {wrong} differ; the first is "
+            f"{state[wrong[0]]!r}, not {self.model[wrong[0]]!r}"
+        )
         return True
 
 

@@ -126,8 +126,10 @@ class Operator:
     def observe(self):
         """Check that all nodes run, and tick off the wrong answers that they report."""
         for id, node in self.d.nodes.items():
-            assert node.failure is None, f"a node exits: {id}: {node.failure}"
-            assert id == self.victim or not self.findings(id).total(), f"a healthy node reports damage: {id}"
+            assert node.failure is None, f"no node may exit, but {id} did: {node.failure}"
+            assert id == self.victim or not self.findings(id).total(), (
+                f"only {self.victim} has a bad disk, but {id} reports damage: {self.findings(id)}"
+            )
         if self.unreported_reads and self.findings(self.victim) - self.earlier_findings:
             self.unreported_reads.clear()
         for id in self.d.nodes:
@@ -140,7 +142,9 @@ class Operator:
             return self.load.value(method(request, CALL_S))
         except RaftplugError as error:
             self.observe()
-            raise AssertionError(f"a call fails: {error!r}; {self.problems()}") from error
+            raise AssertionError(
+                f"one bad disk must not fail a call, but one raised {error!r}; {self.problems()}"
+            ) from error
 
     def wrong_keys(self, node):
         state = self.load.state(functools.partial(node.read, timeout=CALL_S), KEYS)
@@ -150,15 +154,15 @@ class Operator:
         self.note("recover")
         self.do_write()
         self.wait_for_scrub()
-        self.eventually(self.defect, "no return to three good replicas")
-        self.eventually(lambda: self.unreported_writes, "a write's wrong answer is not reported")
-        self.eventually(lambda: self.unreported_reads, "a read's wrong answer is not reported")
+        self.eventually(self.defect, "all three replicas must be intact again")
+        self.eventually(lambda: self.unreported_writes, "a write's wrong result must be reported")
+        self.eventually(lambda: self.unreported_reads, "a read's wrong result must be reported")
 
     def defect(self):
         """Return what keeps the group from having three good replicas, if anything does."""
         for id in self.healthy():
             wrong = self.wrong_keys(self.d.nodes[id])
-            assert not wrong, f"a healthy replica has changed: {id} in {wrong}"
+            assert not wrong, f"a healthy replica must match the model, but on {id} the keys {wrong} differ"
         if wrong := self.wrong_keys(self.d.nodes[self.victim]):
             return f"{self.victim} differs in {wrong}"
         for id in self.d.nodes:
@@ -178,7 +182,9 @@ class Operator:
                 defect = repr(error)
             if not defect:
                 return
-            assert self.d.clock.monotonic() < end, f"{failure}: {defect}; {self.problems()}"
+            assert self.d.clock.monotonic() < end, (
+                f"{failure} within {REPAIR_S} s: {defect}; {self.problems()}; {self.d.describe()}"
+            )
             self.d.sleep(pause)
             pause = min(1.3 * pause, SCRUB_S)
 
@@ -189,7 +195,7 @@ class Operator:
             self.d.kill(id)  # A last snapshot could hide damage that the scrub has missed.
         for id in ids:
             result = CliRunner().invoke(verify.command, [str(self.d.root / id)], catch_exceptions=False)
-            assert result.exit_code == 0, f"damage remains: {result.output}"
+            assert result.exit_code == 0, f"no damage may remain after the repair, but: {result.output}"
 
     def check_restored(self, backup):
         try:
@@ -199,7 +205,7 @@ class Operator:
             node.stop()
         except RaftplugError as error:
             wrong = repr(error)
-        assert not wrong, f"a backup verifies, but is wrong: {wrong}"
+        assert not wrong, f"a backup that verifies must match the model, but this one is wrong: {wrong}"
 
     # -- helpers -------------------------------------------------------------------------------------------------------
 
@@ -255,7 +261,7 @@ class Operator:
             # A node that may have forgotten a vote could vote twice in one term, so it must come back as a new member.
             has_remedy = re.search(LOST_VOTE, str(error))
             if not (id == self.victim and self.is_log_damaged and has_remedy):
-                raise AssertionError(f"a start is refused: {id}: {error!r}") from error
+                raise AssertionError(f"a node must start despite the bad disk, but {id} raised {error!r}") from error
             self.note("(refused)")
             self.verdicts["a start needs the operator"] += 1
             self.start_empty(id)

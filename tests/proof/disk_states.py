@@ -65,7 +65,7 @@ def state_of(rows: Transactional) -> State:
     groups = []
     for group in storage.groups():
         stored = storage.load(group)
-        assert stored is not None
+        assert stored is not None, f"a listed group must load, but {group} does not"
         snapshot, incoming = stored.snapshot, stored.incoming
         parts = [(snapshot.slot, number) for number in range(snapshot.count)] if snapshot else []
         parts += [(incoming.snapshot.slot, number) for number in range(incoming.have)] if incoming else []
@@ -206,7 +206,9 @@ class Trace:
         for number in range(snapshot.count if snapshot is not None else 0):
             assert snapshot is not None
             row = self.model.get("piece", group, (snapshot.slot << 32) + number)
-            assert row is not None and row.endswith(self.storage.piece(group, snapshot.slot, number))
+            assert row is not None and row.endswith(self.storage.piece(group, snapshot.slot, number)), (
+                f"piece {number} of the snapshot of {group} must equal what was written, but does not"
+            )
 
     def _write(self, group: str, kind: str) -> Write:
         draw, ends, base = self.generator, self.ends[group], self.bases[group]
@@ -346,7 +348,7 @@ def fields(name: str, data: bytes) -> list[tuple[str, int, int]]:
     if name == FILE_NAME:
         return [("format", 0, len(data))]
     header = segment.decode_header(data, len(data))
-    assert header is not None
+    assert header is not None, f"the header of the intact segment {name} must decode, but does not"
     parts = _named("header", 0, (8, 4, 4, 4, 8, 16, 4))
     end = BLOCK
     for record in segment.records(data, header.seed):

@@ -328,11 +328,20 @@ class Exhaustion:
         new = self.locals[after]
         problem = ""
         if new.term < local.term or new.commit < local.commit:
-            problem = f"replica {id}: its term or its commit index goes back"
+            problem = (
+                f"monotony: the term and commit index must never decrease, but on {id} they went from {local.term} and "
+                f"{local.commit} to {new.term} and {new.commit}"
+            )
         elif new.raft.term == local.raft.term and local.raft.vote not in (None, new.raft.vote):
-            problem = f"replica {id} takes its vote back"
+            problem = (
+                f"one vote a term: a vote must not change, but in term {new.term} that of {id} went from "
+                f"{local.raft.vote} to {new.raft.vote}"
+            )
         elif disk.term < local.disk.term or (disk.term == local.disk.term and local.disk.vote not in (None, disk.vote)):
-            problem = f"replica {id}: its disk forgets its term or vote"
+            problem = (
+                f"durability: a stored term or vote must not be lost, but on the disk of {id} (term, vote) went from "
+                f"{(local.disk.term, local.disk.vote)} to {(disk.term, disk.vote)}"
+            )
         for each in messages:
             problem = problem or _promise(id, each, disk, new.log)
         return Step(after, sent, problem)
@@ -349,7 +358,9 @@ class Exhaustion:
                 term = int.from_bytes(block[position + 8 : position + 16], "little")
                 fresh.append((term, block[position + 25 : position + 25 + length]))
                 position += 25 + length
-            assert ready.first <= len(entries) + 1 and log.base_index == ready.first - 1, "a write leaves a gap"
+            assert ready.first <= len(entries) + 1 and log.base_index == ready.first - 1, (
+                f"a write must leave no gap, but begins at index {ready.first} on a disk with {len(entries)} entries"
+            )
             entries = (*entries[: ready.first - 1], *fresh)
         return Disk(ready.term, ready.vote, entries, base)
 
@@ -486,7 +497,10 @@ class Exhaustion:
                     if a[0] == b[0]:
                         same = False
                     if not same and a != b:
-                        raise Violation("log matching: the same index and term, and another log up to there")
+                        raise Violation(
+                            f"log matching: logs that share an entry's index and term must be equal up to it, but {id} "
+                            f"has {ours}, and another node {theirs}"
+                        )
                 self.matching.add((mine, other))
                 self.matching.add((other, mine))
 
@@ -499,11 +513,17 @@ class Exhaustion:
             leaders, committed = budget.leaders, budget.committed
             if new.role == LEADER:
                 if leaders[new.term] not in (0, id):
-                    raise Violation(f"election safety: {leaders[new.term]} and {id} lead term {new.term}")
+                    raise Violation(
+                        f"election safety: a term has at most one leader, but {leaders[new.term]} and {id} both lead "
+                        f"term {new.term}"
+                    )
                 leaders = (*leaders[: new.term], id, *leaders[new.term + 1 :])
             prefix = new.log[: new.commit]
             if prefix[: len(committed)] != committed[: len(prefix)]:
-                raise Violation(f"state machine safety: {id} commits {prefix}, where {committed} is committed")
+                raise Violation(
+                    f"state machine safety: all nodes must commit the same entries, but {id} committed {prefix}, which "
+                    f"conflicts with {committed}"
+                )
             if len(prefix) > len(committed):
                 committed = prefix
             if (
@@ -512,18 +532,27 @@ class Exhaustion:
                 and new.term >= committed[-1][0]
                 and new.log[: len(committed)] != committed
             ):
-                raise Violation(f"leader completeness: {id} leads term {new.term} without {committed}")
+                raise Violation(
+                    f"leader completeness: a leader must hold every committed entry, but {id} leads term {new.term} "
+                    f"with {new.log}, and {committed} is committed"
+                )
             found = self.number_budget(Budget(*budget[:5], leaders, committed))
             self.after[key] = found
         committed = self.budgets[found].committed
         if committed and found != number:
             size = len(committed)
             if sum(self.locals[each].disk.entries[:size] == committed for each in ids) < MAJORITY:
-                raise Violation(f"{committed} is committed, and not on the disks of a majority")
+                raise Violation(
+                    f"durability: a committed entry must be on a majority of disks, but {committed} is committed, and "
+                    f"the disks hold {[self.locals[each].disk.entries for each in ids]}"
+                )
             for each in ids:
                 leader = self.locals[each]
                 if leader.role == LEADER and leader.term >= committed[-1][0] and leader.log[:size] != committed:
-                    raise Violation(f"leader completeness: the leader of term {leader.term} is without {committed}")
+                    raise Violation(
+                        "leader completeness: a leader must hold every committed entry, but that of term "
+                        f"{leader.term} has {leader.log}, and {committed} is committed"
+                    )
         return found
 
     def run(self, states: int, progress: Any = None) -> None:
@@ -647,12 +676,20 @@ def _promise(id: int, message: Any, disk: Disk, log: tuple[tuple[int, bytes], ..
     if message.kind in (PRE_VOTE, PRE_VOTE_RESPONSE):
         return ""
     if message.term > disk.term:
-        return f"replica {id} speaks of term {message.term} before it is on its disk"
+        return (
+            f"durability: a message's term must be on disk, but {id} sends term {message.term} with {disk.term} stored"
+        )
     vote = {VOTE: id, VOTE_RESPONSE: message.peer}.get(message.kind) if message.flag or message.kind == VOTE else None
     if vote is not None and (message.term, vote) != (disk.term, disk.vote):
-        return f"replica {id} gives a vote that is not on its disk"
+        return (
+            f"durability: a vote must be stored before it is sent, but {id} votes for {vote} in term {message.term} "
+            f"with (term, vote) {(disk.term, disk.vote)} stored"
+        )
     if message.kind == APPEND_RESPONSE and message.flag and disk.entries[: message.index] != log[: message.index]:
-        return f"replica {id} acknowledges entry {message.index}, which is not on its disk"
+        return (
+            f"durability: only stored entries may be acknowledged, but {id} acknowledges {log[: message.index]} with "
+            f"{disk.entries} stored"
+        )
     return ""
 
 

@@ -51,7 +51,7 @@ class Operator:
 
     def run(self) -> None:
         self.d.start()
-        assert self.write(20)
+        assert self.write(20), f"a new cluster must accept a write: {self.d.describe()}"
         self.d.sleep(1)
         self.first_files = self.files("n1")
         self.do_resize()
@@ -68,28 +68,43 @@ class Operator:
 
     def check(self):
         for id, node in self.d.nodes.items():
-            assert node.failure is None, f"{id} has stopped: {node.failure}"
-            assert id in self.cramped or "disk_full" not in self.d.codes(id), f"{id} has lost the room for its log"
+            assert node.failure is None, f"a full disk must not stop a node, but {id} stopped: {node.failure}"
+            assert id in self.cramped or "disk_full" not in self.d.codes(id), (
+                f"optional work must leave space for the log, but {id} reports disk_full with {self.disks.free(id):,} "
+                "bytes free"
+            )
         if self.has_quorum():
-            assert self.write(PAUSE_S), f"no write for {PAUSE_S} s, although only {sorted(self.cramped)} lack room"
+            assert self.write(PAUSE_S), (
+                f"a quorum with disk space must accept writes, but none succeeded for {PAUSE_S} s while only "
+                f"{sorted(self.cramped)} lacked space: {self.d.describe()}"
+            )
         elif not self.write(PAUSE_S):
             self.verdicts["no quorum has room"] += 1
-            assert not self.status_is_good() or self.write(PAUSE_S), "status exits with 0, but no write succeeds"
+            assert not self.status_is_good() or self.write(PAUSE_S), (
+                f"`status` must not exit with 0 while no write succeeds: {self.d.describe()}"
+            )
 
     def recover(self):
         self.free(IDS)
-        assert self.write(PAUSE_S), "no write, although there is space again"
+        assert self.write(PAUSE_S), (
+            f"writes must resume once there is space, but none succeeded for {PAUSE_S} s: {self.d.describe()}"
+        )
         for group, written in self.acknowledged.items():
             for id in IDS:
                 state = self.d.nodes[id].read(None, group=group, timeout=20)
-                assert [each for each in state if each in written] == written, f"{id} lost one of {written}"
+                assert [each for each in state if each in written] == written, (
+                    f"acknowledged writes must be kept in order, but {id} has {state} in {group}, and {written} were "
+                    "acknowledged"
+                )
                 self.d.client(group).snapshot(id, timeout=20)
         self.d.sleep(1)
         for id in IDS:
-            assert not self.d.codes(id) and not self.d.codes(id, "b"), f"{id} still has {self.d.codes(id)}"
+            assert not self.d.codes(id) and not self.d.codes(id, "b"), (
+                f"problems must clear once there is space, but {id} reports {self.d.codes(id) | self.d.codes(id, 'b')}"
+            )
             left = self.files(id) - self.first_files
-            assert not left, f"{id} has left {left} behind"
-        assert self.status_is_good()
+            assert not left, f"temporary files must be removed, but {id} still has {left}"
+        assert self.status_is_good(), f"`status` must exit with 0 once there is space: {self.d.describe()}"
 
     def optional(self, id, work):
         """Run work that makes a snapshot on a node.  If that does not fit, it must say so and free its space."""
@@ -101,11 +116,18 @@ class Operator:
             failure = str(error)
         self.verdicts[f"{self.acts[-1]}: {'failed' if failure else 'done'}"] += 1
         if failure and must_answer:
-            assert self.disks.free(id) < PLENTY // 2 and "no room" in failure, f"{id}: {failure}"
-            assert any("snapshot_no_room" in self.d.codes(id, group) for group in self.acknowledged)
+            assert self.disks.free(id) < PLENTY // 2 and "no room" in failure, (
+                f"a snapshot may fail only for lack of space, but on {id}, with {self.disks.free(id):,} bytes free: "
+                f"{failure}"
+            )
+            assert any("snapshot_no_room" in self.d.codes(id, group) for group in self.acknowledged), (
+                f"a snapshot that does not fit must be reported, but {id} lacks snapshot_no_room after: {failure}"
+            )
             self.d.sleep(0.5)
             kept = self.disks.used(id) - before
-            assert kept <= max(2 * MB, self.disks.free(id) // 2), f"{id} keeps {kept:,} bytes of abandoned work"
+            assert kept <= max(2 * MB, self.disks.free(id) // 2), (
+                f"a failed snapshot must free its space, but {id} keeps {kept:,} bytes"
+            )
 
     # -- helpers -------------------------------------------------------------------------------------------------------
 
@@ -189,7 +211,9 @@ class Operator:
             if all("disk_full" in self.d.codes(id) for id in full):
                 break
             if not self.write(PAUSE_S, bytes(200_000)):
-                assert len(full) > 1, f"no write for {PAUSE_S} s, although only {full} is full"
+                assert len(full) > 1, (
+                    f"one full disk must not stop writes, but none succeeded for {PAUSE_S} s while only {full} was full"
+                )
                 break
 
     def do_backup(self):
@@ -198,7 +222,9 @@ class Operator:
 
         def back_up():
             self.d.client(group).backup(file, id=id, timeout=ASKED_S)
-            assert verified(io.BytesIO(file.getvalue()), "the backup")
+            assert verified(io.BytesIO(file.getvalue()), "the backup"), (
+                f"a completed backup must verify, but that of {group} from {id} does not"
+            )
 
         self.optional(id, back_up)
 
@@ -219,7 +245,9 @@ class Operator:
         if self.cramped - {id} or not all(map(self.is_level, IDS)):
             return
         self.d.cut = {id}
-        assert all(self.write(10) for _ in range(25)), f"no write without {id}"
+        assert all(self.write(10) for _ in range(25)), (
+            f"the others must accept writes without {id}, but one failed: {self.d.describe()}"
+        )
         self.d.sleep(0.5)
         self.d.cut = set()
 

@@ -70,7 +70,7 @@ def fuzz_messages(core: Any, rng: random.Random) -> str:
     except MalformedMessage:
         return "refused"
     if message.encode() != data:
-        raise AssertionError("what was decoded is encoded otherwise")
+        raise AssertionError(f"a decoded message must encode to its input, but {data!r} became {message.encode()!r}")
     return "taken"
 
 
@@ -98,7 +98,7 @@ def fuzz_blocks(core: Any, rng: random.Random) -> str:
         use()
     except (MalformedBlock, InvariantViolated):
         if whole_of(log) != before:
-            raise AssertionError("a block that was refused has changed the log") from None
+            raise AssertionError(f"a refused block must not change the log, but {before[0]} became {log!r}") from None
         return "refused"
     whole_of(log)
     return "taken"
@@ -111,7 +111,9 @@ def taken_as_a_follower(log: Any, block: bytes, previous: int) -> None:
             log.truncate(first)
         log.extend(block, first)
         if log.last_index != last:
-            raise AssertionError("a checked block was not taken whole")
+            raise AssertionError(
+                f"a checked block must be appended whole, up to index {last}, but the log ends at {log.last_index}"
+            )
 
 
 def whole_of(log: Any) -> list[Any]:
@@ -119,10 +121,12 @@ def whole_of(log: Any) -> list[Any]:
     lo, hi = log.base_index + 1, log.last_index + 1
     block = log.slice(lo, hi)
     if log.bytes_between(lo, hi) != len(block):
-        raise AssertionError("the log's bytes are not as many as it says")
+        raise AssertionError(
+            f"`bytes_between` must equal the slice's length, {len(block)}, but is {log.bytes_between(lo, hi)}"
+        )
     one_by_one = [(log.kind_at(i), log.term_at(i), log.payload_at(i)) for i in range(lo, hi)]
     if one_by_one != log.entries(lo, hi):
-        raise AssertionError("the log's entries are not what it says one by one")
+        raise AssertionError(f"`entries` must equal the single entries, {one_by_one}, but is {log.entries(lo, hi)}")
     return [repr(log), block, one_by_one, [log.checksum_at(i) for i in range(lo, hi)]]
 
 

@@ -39,7 +39,7 @@ class Search:
     def run(self) -> None:
         d = self.d.start()
         for group in GROUPS:
-            assert self.write(group, 20)
+            assert self.write(group, 20), f"the new group {group} must accept a write: {d.describe()}"
         for _ in range(ACTS):
             act, id = self.random.choice(("break", "fill", "fill", "free", "crash", "cut", "heal")), self.pick(IDS)
             self.acts.append(f"{act}:{id}")
@@ -54,11 +54,18 @@ class Search:
             if id not in d.nodes or any(self.is_broken(id, group) for group in "ab"):
                 d.restart(id)
         for group, written in self.acknowledged.items():
-            assert self.write(group, 120)
+            assert self.write(group, 120), f"{group} must accept writes after the faults: {d.describe()}"
             states = [d.until(lambda id=id, group=group: d.nodes[id].read(None, group=group), 120) for id in IDS]
-            assert all(state == states[0] for state in states), f"the replicas of {group} differ: {states}"
-            assert [each for each in states[0] if each in written] == written, f"{group} lost one of {written}"
-            assert len(set(states[0])) == len(states[0]) and HALF not in states[0]
+            assert all(state == states[0] for state in states), (
+                f"the replicas of {group} must be equal, but are {states}"
+            )
+            assert [each for each in states[0] if each in written] == written, (
+                f"acknowledged writes must be kept in order, but {group} has {states[0]}, and {written} were "
+                "acknowledged"
+            )
+            assert len(set(states[0])) == len(states[0]) and HALF not in states[0], (
+                f"no write may be repeated or half applied, but {group} has {states[0]}"
+            )
         self.check()
         self.seen["resumed"] += sum(machine_of(node, group).resets for node in d.nodes.values() for group in "ab")
 
@@ -78,17 +85,23 @@ class Search:
 
     def check(self):
         if len(self.d.nodes.keys() - self.d.cut) >= 2:
-            assert self.write("sound", 20), "the sound group takes no writes"
+            assert self.write("sound", 20), (
+                f"a failed group must not affect others, but `sound` accepts no writes: {self.d.describe()}"
+            )
         for id, node in self.d.nodes.items():
-            assert node.failure is None, f"{id} has stopped: {node.failure}"
+            assert node.failure is None, f"a failed group must not stop its node, but {id} stopped: {node.failure}"
             for group in "ab":
                 has_failed = "group_failed" in self.d.codes(id, group)
                 self.seen["failed"] += has_failed
                 with contextlib.suppress(RaftplugError):
                     state = node.read(None, group=group, consistency="stale", timeout=0.05)
                     before = self.served.get((id, group), [])
-                    assert HALF not in state, f"{id} served a half-changed state of {group}"
-                    assert state[: len(before)] == before, f"{id} served {state} of {group} after {before}"
+                    assert HALF not in state, (
+                        f"a half-changed state must never be served, but {id} served {state} of {group}"
+                    )
+                    assert state[: len(before)] == before, (
+                        f"reads must never go back, but {id} served {state} of {group} after {before}"
+                    )
                     self.served[id, group] = state
                     self.seen["read while failed"] += has_failed
 

@@ -158,17 +158,25 @@ class Rollout(Deployment):
         acknowledged = {number for number, call in enumerate(self.calls) if call.exception() is None}
         final = self.client().read(self.request("statement"))
         journal = final[1]
-        assert acknowledged <= set(journal), "an acknowledged deposit is lost"
-        assert len(journal) == len(set(journal))
+        assert acknowledged <= set(journal), (
+            f"acknowledged deposits must be kept, but the journal lacks {sorted(acknowledged - set(journal))}"
+        )
+        assert len(journal) == len(set(journal)), f"no deposit may run twice, but the journal is {journal}"
         self.acts["refused call"] += len(self.calls) - len(journal)
         self.replace_volume(id := self.random.choice(IDS), groups={"a": (lambda: KeyedNew) if self.is_keyed else New})
         self.until(lambda: self.has_caught_up(id))  # So it has copied the log or a snapshot.
         for id in IDS:
-            assert self.nodes[id].read(self.request("statement")) == final
+            assert self.nodes[id].read(self.request("statement")) == final, (
+                f"all replicas must end with {final}, but {id} does not"
+            )
             self.observe(id)
         for euros, seen in [*self.seen, final]:
-            assert list(seen) == journal[: len(seen)], f"{seen} was shown, but the group has {journal}"
-            assert euros == len(seen), "a deposit was multiplied"
+            assert list(seen) == journal[: len(seen)], (
+                f"a read must show a prefix of the journal, but one showed {seen}, and the journal is {journal}"
+            )
+            assert euros == len(seen), (
+                f"`migrate` must convert each deposit once, but {len(seen)} deposits of 1 add up to {euros}"
+            )
         return final
 
     def check_restore(self, final):
@@ -182,7 +190,9 @@ class Rollout(Deployment):
             if result.exit_code == 0:
                 break
         assert result.exit_code == 0, result.output
-        assert self.statement_in(saved) == final
+        assert self.statement_in(saved) == final, (
+            f"a restore must reproduce {final}, but has {self.statement_in(saved)}"
+        )
         self.acts["restore"] += 1
 
 

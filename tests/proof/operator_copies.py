@@ -151,26 +151,37 @@ class Drills:
         return False
 
     def must_serve(self, site, kind, writes=False):
-        assert not site.errors(), f"{kind}: {site.errors()[0]}"
-        assert not writes or self.write(site, 30), f"{kind}: no write; {site.errors()}"
+        assert not site.errors(), f"{kind}: no node of this cluster may stop, but: {site.errors()[0]}"
+        assert not writes or self.write(site, 30), (
+            f"{kind}: this cluster must accept a write, but does not; errors: {site.errors()}"
+        )
         for node in site.nodes.values():
             state = self.d.until(lambda node=node: [node.failure or node.read(None, timeout=5)])[0]
-            assert not site.errors(), f"{kind}: {site.errors()[0]}"
-            assert set(site.written) <= set(state), f"{kind}: {node.id} has {state}, not {site.written}"
+            assert not site.errors(), f"{kind}: no node of this cluster may stop, but: {site.errors()[0]}"
+            assert set(site.written) <= set(state), (
+                f"{kind}: acknowledged writes must be kept, but {node.id} has {state}, and {site.written} were "
+                "acknowledged"
+            )
 
     def must_give_way(self, site):
         """Start a site beside the one that serves, again and again."""
         for _ in range(self.random.choice((1, 2, 3))):
             self.start(site)
-            assert not self.write(site), f"split: the {site.kind} acknowledges"
-            assert not site.running(), f"returned: the {site.kind} runs"
-            assert all("take_over=True" in str(each) for each in site.errors()), f"remedy: {site.errors()}"
+            assert not self.write(site), (
+                f"split: a superseded cluster must acknowledge no writes, but the {site.kind} does"
+            )
+            assert not site.running(), f"returned: a superseded cluster must stop, but the {site.kind} runs"
+            assert all("take_over=True" in str(each) for each in site.errors()), (
+                f"remedy: each refusal must mention take_over=True, but they are {site.errors()}"
+            )
             self.d.sleep(self.random.choice((0.1, 2)))
         self.stop(site)
 
     def must_stay_refused(self, site):
         self.start(site)
-        assert not site.running(), f"returned: the {site.kind} runs once the other cluster is down"
+        assert not site.running(), (
+            f"returned: a superseded cluster must stay stopped, but the {site.kind} runs once the other cluster is down"
+        )
         self.stop(site)
 
     def take_over(self, site, other):
@@ -179,7 +190,7 @@ class Drills:
         self.stop(site)
         self.start(site, take_over=True)
         self.must_serve(site, "remedy", writes=True)
-        assert not other.running(), "split: the other cluster runs after a takeover"
+        assert not other.running(), f"split: a takeover must stop the other cluster, but the {other.kind} runs"
         self.stop(site)
         self.start(site)
         self.must_serve(site, "remedy")
@@ -260,7 +271,7 @@ class Drills:
             self.take_over(self.original, site)
         self.must_serve(self.original, "displaced")
         self.d.sleep(NOTICE_S * is_running)
-        assert not site.running(), f"returned: the {site.kind} runs beside the original"
+        assert not site.running(), f"returned: a copy must not run alongside its original, but the {site.kind} does"
         self.stop(site)
 
     # -- the original is lost ------------------------------------------------------------------------------------------

@@ -245,7 +245,9 @@ class Episodes:
                 self.start(host, prefix="drill")
                 self.pause(0, 4)
                 self.start(host)
-                assert copy.running() == copy.hosts, f"stopped: the drill: {copy.refused()[0].refusal()}"
+                assert copy.running() == copy.hosts, (
+                    f"stopped: an isolated drill must keep running, but: {copy.refused()[0].refusal()}"
+                )
             for host in copy.hosts:
                 self.stop(host)
         is_hidden = False
@@ -259,7 +261,9 @@ class Episodes:
         self.bring_back(original.hosts)
         self.let_them_meet(original, copy)
         is_in_doubt = bool(copy.written - copy.written_elsewhere)
-        assert is_hidden or not is_in_doubt, "split: the copy has acknowledged writes beside its original"
+        assert is_hidden or not is_in_doubt, (
+            "split: a copy that can see its original must acknowledge no writes, but this one has"
+        )
         if not is_in_doubt:
             self.must_not_have_stopped(original)
         elif original.refused():
@@ -321,7 +325,9 @@ class Episodes:
         elif late_writes and not new.written:
             self.must_not_have_stopped(old)
         if late_writes and new.written:
-            assert not is_seen, "split: the old side has acknowledged writes, although it could see the new one"
+            assert not is_seen, (
+                "split: the old side must acknowledge no writes once it can see the new side, but it has"
+            )
             self.verdicts["both had writes, since they could not see each other"] += 1
         winner, loser = (old, new) if old.running() else (new, old)
         if self.maybe("overrule", 0.25):
@@ -341,7 +347,10 @@ class Episodes:
         self.bring_back(self.serving.hosts)
         self.d.sleep(RENEWAL_S)
         for host in self.retired:
-            assert host.refusal(), f"split: {host.id} of the {host.side.kind} side has given way, and runs again"
+            assert host.refusal(), (
+                f"split: a node that has yielded must refuse to restart, but {host.id} of the {host.side.kind} side "
+                "runs again"
+            )
 
     # -- remedies ------------------------------------------------------------------------------------------------------
 
@@ -352,7 +361,9 @@ class Episodes:
         self.follow_remedies(wanted)
         if other.running():
             self.let_them_meet(wanted, other)
-        assert not other.running(), f"remedy: the {other.kind} side still runs; {wanted.refusals()}"
+        assert not other.running(), (
+            f"remedy: the advised remedy must stop the {other.kind} side, but it still runs; {wanted.refusals()}"
+        )
         self.retired = list(other.hosts)
         self.follow_remedies(other)
         wanted.past_refusals.clear()
@@ -363,12 +374,18 @@ class Episodes:
             if side is self.serving and TAKE_OVER in text:
                 self.note("take-over", host)
                 self.site.start(host, take_over=True)
-                assert host.is_running(), f"take_over: {host.id}: {host.start_error or host.node.failure}"
+                assert host.is_running(), (
+                    f"take_over: a node must run after a takeover, but {host.id} does not: "
+                    f"{host.start_error or host.node.failure}"
+                )
             else:
                 # The directory leaves this prefix, and `settle` starts an empty one if the serving side needs it.
                 remedies = [START_EMPTY] if side is self.serving else [START_EMPTY, GO_BACK, TAKE_OVER, STOP_TWIN]
                 leaves = any(remedy in text for remedy in remedies)
-                assert leaves, f"remedy: {host.id} is told nothing that makes its side serve here: {text}"
+                assert leaves, (
+                    f"remedy: a refusal must name a remedy that lets the node's side serve, but that of {host.id} is: "
+                    f"{text}"
+                )
                 self.note("retire", host)
                 self.site.stop(host)
                 side.hosts.remove(host)
@@ -380,7 +397,7 @@ class Episodes:
             self.site.start(host, take_over=True)
         side.past_refusals.clear()
         self.let_them_meet(side, other)
-        assert not side.refusals(), f"take_over: {side.refusals()}"
+        assert not side.refusals(), f"take_over: no node may refuse to run after a takeover, but: {side.refusals()}"
 
     def add_missing_hosts(self, side):
         present = {host.id for host in side.hosts}
@@ -398,14 +415,20 @@ class Episodes:
         """Wait until one of two sides has given way, and long enough for the other one to do the same."""
         end = self.d.clock.monotonic() + 2 * NOTICE_S
         while one.running() and other.running():
-            assert self.d.clock.monotonic() < end, f"split: the {one.kind} and the {other.kind} side both run"
+            assert self.d.clock.monotonic() < end, (
+                f"split: one of two conflicting sides must stop within {2 * NOTICE_S} s, but the {one.kind} and the "
+                f"{other.kind} side both run"
+            )
             self.d.sleep(0.5)
         self.d.sleep(RENEWAL_S)
         self.site.collect()
-        assert not (one.refused() and other.refused()), f"both: {one.refusals()[-1]} /// {other.refusals()[-1]}"
+        assert not (one.refused() and other.refused()), (
+            f"both: only one of two conflicting sides may stop, but both did: {one.refusals()[-1]} /// "
+            f"{other.refusals()[-1]}"
+        )
 
     def must_not_have_stopped(self, side):
-        assert not side.refusals(), f"stopped: the {side.kind} side: {side.refusals()[0]}"
+        assert not side.refusals(), f"stopped: the {side.kind} side must keep running, but: {side.refusals()[0]}"
 
     def settle(self):
         """All nodes of the serving side acknowledge writes and vote, and a new client reads every write."""
@@ -415,14 +438,19 @@ class Episodes:
         end = self.d.clock.monotonic() + SOON_S
         while not self.is_whole(side):
             self.must_not_have_stopped(side)
-            assert self.d.clock.monotonic() < end, f"stuck: {[self.problems(host) for host in side.hosts]}"
+            assert self.d.clock.monotonic() < end, (
+                f"stuck: all nodes of the {side.kind} side must vote and acknowledge writes within {SOON_S} s, but "
+                f"report {[self.problems(host) for host in side.hosts]}"
+            )
             self.bring_back(side.hosts)
             self.d.sleep(0.5)
         self.must_not_have_stopped(side)
         owed = side.inherited | side.written
         with self.site.client() as client:
             missing = owed.difference(client.read(None, timeout=10))
-        assert not missing, f"lost: the {side.kind} side serves without the writes {sorted(missing)}"
+        assert not missing, (
+            f"lost: acknowledged writes must be kept, but the {side.kind} side serves without {sorted(missing)}"
+        )
 
     def is_whole(self, side):
         with contextlib.suppress(RaftplugError):

@@ -185,13 +185,18 @@ class Life:
             with contextlib.suppress(RaftplugError):
                 missing = self.acknowledged[group].difference(self.d.nodes[id].read(None, group=group))
                 rivals = [other for (other, _), value in done.items() if value in missing]
-                assert not rivals, f"split: {id} and {rivals} acknowledge writes to different logs of {group}"
-                assert not missing, f"lost: {id} serves {group} without the writes {sorted(missing)}"
+                assert not rivals, (
+                    f"split: a group must have one log, but {id} and {rivals} acknowledge writes to different logs of "
+                    f"{group}"
+                )
+                assert not missing, (
+                    f"lost: acknowledged writes must be kept, but {id} serves {group} without {sorted(missing)}"
+                )
         return set(done)
 
     def check_running(self, ids):
         for id in ids:
-            assert self.failure(id) is None, f"refused: {id}: {self.failure(id)!r}"
+            assert self.failure(id) is None, f"refused: {id} must keep running, but failed with {self.failure(id)!r}"
 
     def settle(self, ids=None):
         """Wait until the nodes, by default all members, acknowledge writes to each of their groups and vote."""
@@ -204,7 +209,10 @@ class Life:
             if not idle:
                 break
             id, group = min(idle)
-            assert self.d.clock.monotonic() < end, f"stuck: {sorted(idle)} {self.d.nodes[id].status(group)['problems']}"
+            assert self.d.clock.monotonic() < end, (
+                f"stuck: every member must vote and acknowledge writes, but {sorted(idle)} do not; {id} reports "
+                f"{self.d.nodes[id].status(group)['problems']}; {self.d.describe()}"
+            )
             self.d.sleep(1)
         self.d.sleep(0.5)  # Every member has every entry now.
 
@@ -212,9 +220,14 @@ class Life:
         for group in self.members:
             with self.client(group) as client:
                 status, listed = client.status(), client.groups()
-            assert not status.get("conflicts"), f"status: {status['conflicts']}"
+            assert not status.get("conflicts"), (
+                f"status: a settled cluster must report no conflicts, but has {status['conflicts']}"
+            )
             exist = {each["name"] for each in listed if each["state"] not in ("removed", "waiting")}
-            assert exist == set(self.members), f"status: {group} lists {listed}, and the groups are {self.members}"
+            assert exist == set(self.members), (
+                f"status: each existing group must be listed, but {group} lists {listed}, and the groups are "
+                f"{self.members}"
+            )
 
     # -- acts ----------------------------------------------------------------------------------------------------------
 

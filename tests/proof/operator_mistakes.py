@@ -57,12 +57,17 @@ class Operator:
             self.d.sleep(self.random.choice((0, 0.05, 0.7)))
             self.write(timeout=0.5)
             for id, node in self.d.nodes.items():
-                assert node.failure is None, f"{id} has stopped: {node.failure}"
+                assert node.failure is None, f"a mistake must not stop a running node, but {id} stopped: {node.failure}"
         self.heal()
         for group, written in self.acknowledged.items():
             states = [self.d.nodes[id].read(None, group=group, timeout=20) for id in self.members]
-            assert all(state == states[0] for state in states), f"the replicas of {group} differ: {states}"
-            assert [each for each in states[0] if each in written] == written, f"{group} lost one of {written}"
+            assert all(state == states[0] for state in states), (
+                f"the replicas of {group} must be equal, but are {states}"
+            )
+            assert [each for each in states[0] if each in written] == written, (
+                f"acknowledged writes must be kept in order, but {group} has {states[0]}, and {written} were "
+                "acknowledged"
+            )
 
     # -- helpers -------------------------------------------------------------------------------------------------------
 
@@ -78,7 +83,7 @@ class Operator:
         return done == len(self.acknowledged)
 
     def must_work(self):
-        assert self.write(timeout=20), "a group takes no writes"
+        assert self.write(timeout=20), f"every group must accept a write, but one does not: {self.d.describe()}"
 
     def heal(self):
         self.d.cut.clear()
@@ -146,7 +151,9 @@ class Operator:
         for group in self.acknowledged:
             self.d.client(group).change_members("remove", old, timeout=20)
         node = self.d.nodes.pop(old)
-        assert node.failure is None or isinstance(node.failure, Removed)
+        assert node.failure is None or isinstance(node.failure, Removed), (
+            f"a removed node may stop only with Removed, but {old} raised {node.failure!r}"
+        )
         node.stop()
 
     def do_wrong_machine(self):
@@ -212,7 +219,9 @@ class Operator:
         self.d.roll(groups=groups)
         with Client(self.d.url, left) as client, contextlib.suppress(Unavailable):
             state = client.read(None, timeout=3)
-            assert set(written) <= set(state), f"group {left} was founded again"
+            assert set(written) <= set(state), (
+                f"a group must not be bootstrapped twice, but {left} has {state}, and {written} were acknowledged"
+            )
         self.verdicts["do_leave_out_group: not founded again"] += 1
         self.d.roll(groups={group: each for group, each in groups.items() if group != left})
 

@@ -118,7 +118,7 @@ class Operator:
                 for text in [text for text in unseen if text.encode() in entry.payload]:
                     state = unseen.pop(text)  # A repeated request changes nothing.
             states[entry.index] = state
-        assert not unseen, f"the archive of {group} lacks {list(unseen)}"
+        assert not unseen, f"every state must be restorable, but the archive of {group} lacks {list(unseen)}"
         index = self.random.randint(self.backups[0][1][group], max(states))
         backup = self.random.choice([file for file, indexes in self.backups if indexes[group] <= index])
         self.check(group, backup, index + 1, {group: states[index]})
@@ -134,11 +134,15 @@ class Operator:
         if name == "all" and "without its exact time" in result.output:
             self.acts.append("a time is refused, since all nodes that knew it were killed")
             return
-        assert result.exit_code == 0, f"{name} before {before}: {result.output}"
+        assert result.exit_code == 0, (
+            f"a restore must succeed, but that of {name} before {before} printed: {result.output}"
+        )
         with started(self.d, name, {group: self.loads[group].machine for group in expected}) as node:
             for group, state in expected.items():
                 found = self.loads[group].state(functools.partial(node.read, group=group), KEYS)
-                assert found == state, f"{group} before {before} has {found}, but had {state}"
+                assert found == state, (
+                    f"a restore must reproduce the past state, but {group} before {before} is {found}, not {state}"
+                )
         self.acts.append(f"restore of {name}")
 
     # -- acts ----------------------------------------------------------------------------------------------------------

@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 import raftplug.core.raft
 from mutants.mutant import Mutant
 from raftplug._base.constants import APPEND, LEADER, SNAPSHOT, TERMS_AHEAD, TRANSITION, VOTE_RESPONSE, Limits
+from raftplug.testing._descriptions import describe_raft
 
 HEARTBEAT = 100_000
 ELECTION = 500_000
@@ -157,7 +158,7 @@ class Net:
         """Make a replica the leader by the votes of all that it can reach."""
         self.campaign(id)
         self.deliver()
-        assert self.rafts[id].role == LEADER, f"{id} was not elected"
+        assert self.rafts[id].role == LEADER, f"{id} must win this election, but is {describe_raft(self.rafts[id])}"
         return self.rafts[id]
 
     def heartbeat(self, id: int) -> None:

@@ -29,6 +29,7 @@ from raftplug._base.constants import (
     Limits,
 )
 from raftplug.errors import RaftplugError
+from raftplug.testing._descriptions import describe_raft
 from rules import ELECTION, HEARTBEAT, Disk, step
 
 MOST_IN_FLIGHT = 300
@@ -121,7 +122,7 @@ class Storm:
                 deed(self.random.choice(self.ids))
             self.calm()
         except RaftplugError as error:
-            self.fail(f"the rules refuse what an honest replica said: {error}")
+            self.fail(f"no crash: a correct replica's message must be accepted, but the rules raised {error!r}")
         return self
 
     @property
@@ -178,7 +179,10 @@ class Storm:
         before = (raft.term, raft.vote, raft.role, raft.deadline()) if message.kind == PRE_VOTE else None
         step(raft, message, source)
         if before is not None and before != (raft.term, raft.vote, raft.role, raft.deadline()):
-            self.fail(f"pre-vote: {target} changed by being asked")
+            self.fail(
+                f"pre-vote: a pre-vote request must change nothing, but on {target} (term, vote, role, deadline) went "
+                f"from {before} to {(raft.term, raft.vote, raft.role, raft.deadline())}"
+            )
         self.turn(target)
 
     def look_at_the_clock(self, id: int) -> None:
@@ -189,7 +193,10 @@ class Storm:
             if raft.role == LEADER:
                 heard = {peer for peer, each in raft.progress.items() if self.now - each.contact < 2 * ELECTION}
                 if not self.configuration.has_quorum(heard | {id}):
-                    self.fail(f"check-quorum: {id} leads and has heard no quorum for two election timeouts")
+                    self.fail(
+                        f"check-quorum: a leader must step down after two election timeouts without a quorum, but {id} "
+                        f"still leads term {raft.term}, and has heard only {sorted(heard)}"
+                    )
 
     def complete(self, id: int) -> None:
         """A write that is under way becomes durable."""
@@ -206,11 +213,19 @@ class Storm:
         replica, ready = self.replicas[id], self.replicas[id].writing
         replica.writing = None
         if ready.term < replica.disk.term:
-            self.fail(f"durability: the term on the disk of {id} goes back")
+            self.fail(
+                f"durability: a stored term must never decrease, but {id} writes {ready.term} over {replica.disk.term}"
+            )
         if ready.vote is not None and replica.votes.setdefault(ready.term, ready.vote) != ready.vote:
-            self.fail(f"one vote a term: {id} voted for {replica.votes[ready.term]} and {ready.vote}")
+            self.fail(
+                f"one vote a term: a node votes at most once per term, but {id} voted for {replica.votes[ready.term]} "
+                f"and {ready.vote} in term {ready.term}"
+            )
         if replica.disk.term == ready.term and replica.disk.vote not in (None, ready.vote):
-            self.fail(f"one vote a term: {id} takes back its vote in term {ready.term}")
+            self.fail(
+                f"one vote a term: a stored vote must not change, but in term {ready.term} {id} writes {ready.vote} "
+                f"over {replica.disk.vote}"
+            )
         replica.disk.write(ready)
 
     def one_that(self, id: int, wanted: Callable[[Replica], bool]) -> int:
@@ -299,17 +314,24 @@ class Storm:
             del self.net[:-MOST_IN_FLIGHT]
         if ready.write:
             if replica.writing is not None:
-                self.fail(f"one write at a time: {id} begins a second")
+                self.fail(
+                    f"one write at a time: {id} begins a write in term {ready.term} before its last one is durable"
+                )
             replica.writing = ready
             self.hash.update(b"%d %d %r %d" % (id, ready.term, ready.vote, ready.first) + ready.block)
         for request, index in ready.reads:
             self.hash.update(b"%d answers %d at %d" % (id, request, index))
             asked = replica.reads.pop(request, None)
             if asked is None or index < asked or index > raft.commit:
-                self.fail(f"linearizable reads: {id} reads at {index}, after {asked} was committed")
+                self.fail(
+                    "linearizable reads: a read's index must lie between the highest commit index when it began "
+                    f"({asked}) and the node's own ({raft.commit}), but {id} answers read {request} at {index}"
+                )
         for request in ready.failed_reads:
             if replica.reads.pop(request, None) is None:
-                self.fail(f"no limbo: {id} answers a read twice")
+                self.fail(
+                    f"no limbo: a read must end exactly once, but {id} fails read {request}, which is not pending"
+                )
         for index, _, term, payload in ready.truncated:
             self.hash.update(b"%d drops %d/%d" % (id, index, term) + payload)
             if replica.accepted.get(index) == term:
@@ -322,35 +344,62 @@ class Storm:
         if kind in (PRE_VOTE, PRE_VOTE_RESPONSE):
             return
         if message.term != disk.term:
-            self.fail(f"durability: {id} speaks in term {message.term} and {disk.term} is on its disk")
+            self.fail(
+                f"durability: a message's term must be on disk, but {id} sends term {message.term} with {disk.term} "
+                "stored"
+            )
         if kind == VOTE and disk.vote != id:
-            self.fail(f"durability: {id} asks for votes and its own is not on its disk")
+            self.fail(
+                f"durability: a candidate must store its own vote first, but {id} requests votes in term "
+                f"{message.term} with the vote {disk.vote} stored"
+            )
         if kind == VOTE_RESPONSE and message.flag and disk.vote != message.peer:
-            self.fail(f"durability: {id} grants a vote that is not on its disk")
+            self.fail(
+                f"durability: a vote must be stored before it is granted, but {id} grants one to {message.peer} in "
+                f"term {message.term} with the vote {disk.vote} stored"
+            )
         if kind == APPEND_RESPONSE and message.flag and message.index > disk.log.last_index:
-            self.fail(f"durability: {id} acknowledges {message.index}, which is not on its disk")
+            self.fail(
+                f"durability: only stored entries may be acknowledged, but {id} acknowledges index {message.index}, "
+                f"and its disk ends at {disk.log.last_index}"
+            )
 
     def check(self, id: int) -> None:
         replica = self.replicas[id]
         raft, log = replica.raft, replica.raft.log
         term, commit, last, base = raft.term, raft.commit, log.last_index, log.base_index
         if term < replica.term or commit < replica.commit:
-            self.fail(f"monotony: term or commit index of {id} went back")
+            self.fail(
+                f"monotony: the term and commit index must never decrease, but on {id} they went from {replica.term} "
+                f"and {replica.commit} to {term} and {commit}"
+            )
         if not base <= commit <= last or raft.stable > last:
-            self.fail(f"order: {id} has base {base}, commit {commit}, stable {raft.stable}, last {last}")
+            self.fail(
+                f"order: base <= commit <= last and stable <= last must hold, but {id} has base {base}, commit "
+                f"{commit}, stable {raft.stable}, last {last}"
+            )
         check = log.checksum_at(last)
         if self.checks.setdefault((last, log.last_term), check) != check:
-            self.fail(f"log matching: {id} has another history up to {last}/{log.last_term}")
+            self.fail(
+                f"log matching: logs with the same last index and term must be equal, but the log of {id} up to index "
+                f"{last}, term {log.last_term} has checksum {check}, and another had {self.checks[last, log.last_term]}"
+            )
         if commit > replica.commit:
             for index in range(max(replica.commit, base) + 1, commit + 1):
                 found = log.checksum_at(index)
                 if self.committed.setdefault(index, found) != found:
-                    self.fail(f"state machine safety: {id} commits another entry {index}")
+                    self.fail(
+                        f"state machine safety: all nodes must commit the same entries, but {id} committed a "
+                        f"conflicting entry at index {index}: checksum {found}, not {self.committed[index]}"
+                    )
             if commit > self.highest:
                 self.highest = commit
                 self.check_quorum_of_disks(commit, log.checksum_at(commit))
         elif self.committed.get(commit, 0) != log.checksum_at(commit) and commit:
-            self.fail(f"no committed entry is replaced: {id} has another entry {commit}")
+            self.fail(
+                f"no committed entry is replaced: on {id} the checksum at index {commit} is {log.checksum_at(commit)}, "
+                f"not {self.committed.get(commit)}"
+            )
         replica.term, replica.commit = term, commit
         if raft.role == LEADER:
             self.check_leader(id, replica, raft, log, last, check)
@@ -361,29 +410,48 @@ class Storm:
             log = self.replicas[voter].disk.log
             on_disk += log.checksum_at(index) == check or log.base_index > index
         if 2 * on_disk <= len(self.voters):
-            self.fail(f"durability: entry {index} is committed, and on {on_disk} disks only")
+            self.fail(
+                f"durability: a committed entry must be on a quorum of disks, but entry {index} is on {on_disk} of "
+                f"{len(self.voters)}"
+            )
 
     def check_leader(self, id: int, replica: Replica, raft: Any, log: Any, last: int, check: int) -> None:
         term = raft.term
         if self.leaders.setdefault(term, id) != id:
-            self.fail(f"election safety: {self.leaders[term]} and {id} lead term {term}")
+            self.fail(
+                f"election safety: a term has at most one leader, but {self.leaders[term]} and {id} both lead term "
+                f"{term}"
+            )
         before = replica.led
         if before is not None and before[0] == term:
             if last < before[1] or (before[1] >= log.base_index and log.checksum_at(before[1]) != before[2]):
-                self.fail(f"leader append-only: {id} changed its log in term {term}")
+                self.fail(
+                    f"leader append-only: a leader must not remove or change entries, but in term {term} the log of "
+                    f"{id} ended at index {before[1]} with checksum {before[2]}; now it ends at {last}, and that "
+                    f"checksum is {log.checksum_at(before[1])}"
+                )
         elif self.highest > last or (
             self.highest > log.base_index and log.checksum_at(self.highest) != self.committed[self.highest]
         ):
-            self.fail(f"leader completeness: {id} leads term {term} without what is committed")
+            self.fail(
+                f"leader completeness: a new leader must hold every committed entry, but {id} leads term {term} "
+                f"without committed entry {self.highest}; its log ends at index {last}, term {log.last_term}"
+            )
         replica.led = (term, last, check)
         for peer, progress in raft.progress.items():
             match = progress.match
             if not 0 <= match < progress.next <= last + 1:
-                self.fail(f"order: {id} has match {match}, next {progress.next} of {peer}, and last {last}")
+                self.fail(
+                    f"order: 0 <= match < next <= last + 1 must hold, but leader {id} has match {match} and next "
+                    f"{progress.next} for {peer}, and last {last}"
+                )
             disk = self.replicas[peer].disk
             known = match > log.base_index and disk.term <= term and disk.log.base_index <= match
             if known and disk.log.checksum_at(match) != log.checksum_at(match):
-                self.fail(f"durability: {id} counts {match}, which is not on the disk of {peer}")
+                self.fail(
+                    f"durability: a leader may count only durable entries, but {id} has match index {match} for "
+                    f"{peer}, whose disk lacks that entry and ends at {disk.log.last_index}"
+                )
 
     # -------------------------------------------------------------- liveness
 
@@ -430,19 +498,28 @@ class Storm:
             self.now = max(self.now, min(raft.deadline() for raft in rafts))
             for id in chosen:
                 self.look_at_the_clock(id)
-        self.fail(f"liveness: {chosen} did not elect, commit and agree")
+        states = "; ".join(f"{id}: {describe_raft(self.replicas[id].raft)}" for id in chosen)
+        self.fail(
+            f"liveness: after the faults a majority must elect a leader, commit and converge, but {chosen} did not "
+            f"[{states}]"
+        )
 
     def check_limbo(self, chosen: list[int]) -> None:
         """What a living replica took is answered: reads by an index or a failure, proposals by the log or a drop."""
         for id in chosen:
             replica, log = self.replicas[id], self.replicas[id].raft.log
             if replica.reads:
-                self.fail(f"no limbo: {id} never answered reads {sorted(replica.reads)}")
+                self.fail(f"no limbo: every read must end, but {id} never answered the reads {sorted(replica.reads)}")
             for index, term in replica.accepted.items():
                 if index > log.base_index and log.term_at(index) != term:
-                    self.fail(f"no limbo: {id} replaced its proposal {index}/{term} and did not say so")
+                    self.fail(
+                        f"no limbo: a dropped proposal must be reported, but {id} silently replaced its entry at index "
+                        f"{index}, term {term} with one of term {log.term_at(index)}"
+                    )
             if replica.raft.role not in (LEADER, FOLLOWER):
-                self.fail(f"liveness: {id} still campaigns")
+                self.fail(
+                    f"liveness: every node must end as a leader or follower, but {id} is {describe_raft(replica.raft)}"
+                )
 
 
 def main() -> int:

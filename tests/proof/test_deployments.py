@@ -27,7 +27,9 @@ ROWS = [[7, "[100]", 11], [8, "[1, 2, 3]", 22]]
 @pytest.mark.parametrize("scenario", SCENARIOS)
 def test_answers_hold_and_the_group_heals_or_names_its_code(scenario: str, seed: int) -> None:
     report = Deployment(seed, scenario=scenario).run()
-    assert report.violation is None, f"raftplug sim --deployments --scenario {scenario} --seed {seed}"
+    assert report.violation is None, (
+        f"{report.violation}; raftplug sim --deployments --scenario {scenario} --seed {seed}"
+    )
     assert report.acknowledged
     assert report.faults
 
@@ -62,7 +64,9 @@ def test_generated_edits_have_the_same_trace_on_both_cores(both_cores: Any, scen
 )
 def test_a_refactored_program_answers_like_plain_python(seed: int, edit: str) -> None:
     report = Deployment(seed, scenario="refactorings", keep_trace=True).run()
-    assert report.violation is None, f"raftplug sim --deployments --scenario refactorings --seed {seed}"
+    assert report.violation is None, (
+        f"{report.violation}; raftplug sim --deployments --scenario refactorings --seed {seed}"
+    )
     assert any(" refactoring " in line and edit in line for line in report.trace), "choose a seed that has this edit"
 
 
@@ -80,7 +84,9 @@ def test_a_refactored_program_answers_like_plain_python(seed: int, edit: str) ->
 )
 def test_no_method_runs_on_the_state_of_another_version(seed: int, rollout: str) -> None:
     report = Deployment(seed, scenario="migrations", keep_trace=True).run()
-    assert report.violation is None, f"raftplug sim --deployments --scenario migrations --seed {seed}"
+    assert report.violation is None, (
+        f"{report.violation}; raftplug sim --deployments --scenario migrations --seed {seed}"
+    )
     assert any(" upgrade " in line and rollout in line for line in report.trace), "choose a seed with this rollout"
 
 

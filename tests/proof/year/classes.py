@@ -93,7 +93,7 @@ class Single(Workload):
 
     def collect(self):
         reminders = self.shop.reminders()
-        assert len(set(reminders)) == len(reminders), "a timer fires twice"
+        assert len(set(reminders)) == len(reminders), f"a timer must fire once, but the reminders are {reminders}"
         return self.shop.take()
 
     def set_deadline(self):

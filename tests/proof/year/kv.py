@@ -40,7 +40,9 @@ class Kv(Workload):
     def connect(self):
         self.kv = KV(self.world.client, TIMEOUT_S)
         self.flags = DistributedDict(self.world.client, "flags/", TIMEOUT_S)
-        assert self.flags.get("beta") is None
+        assert self.flags.get("beta") is None, (
+            f"a key that was never set must be absent, but `beta` is {self.flags.get('beta')!r}"
+        )
 
     def close(self):
         if self.feed:
@@ -61,19 +63,25 @@ class Kv(Workload):
             user["theme"] = "dark"
             getattr(user, "drop", user.clear)()  # Releases up to 0.6.0 cannot delete a dict.
         self.world.reach("kv: empty dicts")
-        assert b"flags/" in Catalog(self.kv).dicts(), "a dict is forgotten"
+        assert b"flags/" in Catalog(self.kv).dicts(), (
+            f"a dict in use must stay in the catalog, but flags/ is not in {Catalog(self.kv).dicts()}"
+        )
 
     def do_history(self):
         first = self.kv.put(b"page/0", b"")
         values = [self.random.randbytes(900) for _ in range(6)]
         for number, value in enumerate(values):
             self.kv.put(b"page/%d" % number, value)
-        assert [each.value for each in self.kv.prefix(b"page/")] == values
+        assert [each.value for each in self.kv.prefix(b"page/")] == values, (
+            "a paged range must return every value in order, but page/ does not"
+        )
         self.world.reach("kv: page of a range")
         self.kv.delete(b"page/", b"page0")
         self.world.write(self.write)
         try:
-            assert self.kv.get(b"page/0", first) == b""
+            assert self.kv.get(b"page/0", first) == b"", (
+                f"a read at revision {first} must return the empty value that page/0 had then"
+            )
         except NotInRange:
             self.world.reach("kv: history")
 
@@ -109,7 +117,10 @@ class Kv(Workload):
         for _ in range(9):
             for future in [self.send_next(put(b"position", b"")) for _ in range(20)]:
                 future.result()
-        assert self.kv.prefix(b"position")[0].version == 9 * 20, "a write of the feed is lost, or happens twice"
+        assert self.kv.prefix(b"position")[0].version == 9 * 20, (
+            f"each write of the feed must happen once, but the version is {self.kv.prefix(b'position')[0].version}, "
+            f"not {9 * 20}"
+        )
         self.kv.delete(b"position")
         self.send(self.world.effects.new()).result()
         self.world.reach("results of a named session")

@@ -48,16 +48,21 @@ class Effects:
     def compare(self, found: Iterable[str]) -> None:
         """Take the tokens that have appeared since the last call.  An earlier write can still turn out wrong."""
         self._seen.update(found)
-        assert self._seen.keys() <= self._errors.keys(), "an effect has no call"
+        assert self._seen.keys() <= self._errors.keys(), (
+            f"every effect must have a call, but these have none: {sorted(self._seen.keys() - self._errors.keys())}"
+        )
         for token, error in self._errors.items():
             count = self._seen[token]
-            assert count <= 1, f"an effect happens {count} times: {token}"
+            assert count <= 1, f"a call must take effect at most once, but {token} did {count} times"
             if error is None:
-                assert count, f"an acknowledged effect is lost: {token}"
+                assert count, f"an acknowledged call must take effect, but {token} did not"
             elif was_executed(error) and _is_result(error):
-                assert not count, f"a call that raised has an effect: {token} after {error!r}"
+                assert not count, f"a call that raised must have no effect, but {token} has one after {error!r}"
             else:
-                assert was_executed(error) in (None, bool(count)), f"an error lies: {count} of {token} after {error!r}"
+                assert was_executed(error) in (None, bool(count)), (
+                    f"`was_executed` must be true to the outcome, but is {was_executed(error)} for {error!r}, and "
+                    f"{token} took effect {count} times"
+                )
 
 
 @dataclass
@@ -72,9 +77,13 @@ class Deadline:
     def check(self, now: float) -> bool:
         """Return whether it has happened."""
         if self.has_happened():
-            assert now > self.earliest - SLACK_S / 2, f"{self.name} is {self.earliest - now:.0f} s early"
+            assert now > self.earliest - SLACK_S / 2, (
+                f"{self.name} must not happen before it is due, but is {self.earliest - now:.0f} s early"
+            )
             return True
-        assert now < self.latest + SLACK_S, f"{self.name} is late"
+        assert now < self.latest + SLACK_S, (
+            f"{self.name} must happen within {SLACK_S} s of its due time, but is {now - self.latest:.0f} s late"
+        )
         return False
 
     def next_check(self, now: float) -> float:

@@ -34,7 +34,10 @@ class Primitives(Workload):
         queue = Queue(self.world.client, "tokens")
         tokens = [queue.get(0).strip() for _ in range(len(queue))]
         if written := [token for _, token in self.batches.items()]:
-            assert all(written.count(each) == 3 * PAGE_ROWS for each in written), "a write in parts is not atomic"
+            assert all(written.count(each) == 3 * PAGE_ROWS for each in written), (
+                "a write in parts must be atomic, but the counts are "
+                f"{ {each: written.count(each) for each in written} }, not {3 * PAGE_ROWS} each"
+            )
             self.world.reach("primitives: page of a listing, and part of a write")
             self.batches.clear()
         return [*tokens, *set(written)]
@@ -46,13 +49,15 @@ class Primitives(Workload):
     def do_counters(self):
         for _ in range(5):
             counter = Counter(self.world.client, self.long_name())
-            assert counter.add(1) == 1
+            assert counter.add(1) == 1, f"a new counter must start at 0, but {counter.name} did not"
             if hasattr(counter, "delete"):
                 counter.delete()
             else:  # All that releases up to 0.6.0 offer.
                 counter.add(-1)
         self.total += 1
-        assert Counter(self.world.client, "total").add(1) == self.total
+        assert Counter(self.world.client, "total").add(1) == self.total, (
+            f"the counter `total` must count every addition, {self.total} so far"
+        )
 
     def do_names(self):
         client = self.world.client
@@ -73,8 +78,10 @@ class Primitives(Workload):
     def set_deadline(self):
         name = self.world.new_name()
         ttl = self.random.choice((60, 3 * HOUR, DAY))
-        assert Lease(self.world.client, name, ttl, "first").obtain()
-        assert not Lease(self.world.client, name, ttl, "second").obtain(), "a lease has two holders"
+        assert Lease(self.world.client, name, ttl, "first").obtain(), f"a new lease must be free, but {name} is not"
+        assert not Lease(self.world.client, name, ttl, "second").obtain(), (
+            f"a lease has at most one holder, but {name} has two"
+        )
         self.world.expect("the end of a Lease", ttl, lambda: not Lock(self.world.client, name).locked())
 
     def do_lock_outage(self):
@@ -84,4 +91,4 @@ class Primitives(Workload):
             if lock.acquire(timeout=TIMEOUT_S):
                 lock.release()
         with Lock(self.world.client, "report", timeout=10):
-            assert not lock.is_held(), "a lock has two holders"
+            assert not lock.is_held(), "a lock has at most one holder, but `report` has two"

@@ -97,7 +97,7 @@ class Queues(Workload):
     def do_tubes(self):
         tubes = [self.jobs(self.world.new_name()) for _ in range(TUBES + 1)]
         for tube in self.until_refused(tubes, lambda tube: tube.put("job"), "queue: tubes"):
-            assert tube.purge() == 1, "a job is lost"
+            assert tube.purge() == 1, "a stored job must be kept, but a tube has lost its only one"
 
     def until_refused(self, items, create, bound):
         """Return the items that were created."""
@@ -105,7 +105,7 @@ class Queues(Workload):
             try:
                 create(item)
             except QuotaExceeded:
-                assert count, "a program with constant live data is refused"
+                assert count, f"deleted data must free its quota, but the limit '{bound}' refused the first item"
                 self.world.reach(bound)
                 return items[:count]
         return items

@@ -74,10 +74,16 @@ class Workload(abc.ABC):
         def fits(size):
             return world.write(lambda token: self.store(world.client, token, " " * size), self.size_errors)
 
-        assert fits(self.quota // 4), "a program with constant live data is refused"
-        assert not all(fits(self.quota // 4) for _ in range(8)), "the quota does not hold"
+        assert fits(self.quota // 4), (
+            f"deleted data must free its quota, but {self.quota // 4:,} bytes of {self.quota:,} are refused"
+        )
+        assert not all(fits(self.quota // 4) for _ in range(8)), (
+            f"the quota of {self.quota:,} bytes must be enforced, but twice as much was stored"
+        )
         world.reach(f"quota of {type(self).__name__}")
-        assert not fits(self.quota + world.settings.max_transition_bytes), "the quota does not hold"
+        assert not fits(self.quota + world.settings.max_transition_bytes), (
+            f"the quota of {self.quota:,} bytes must be enforced, but a larger write was accepted"
+        )
 
     def do_crowd(self):
         """Other processes push the program's session out of the table."""

@@ -84,9 +84,9 @@ class World:
 
     def observe(self):
         for id, node in self.cluster.nodes.items():
-            assert node.failure is None, f"a node exits: {id}: {node.failure}"
+            assert node.failure is None, f"no node may exit, but {id} did: {node.failure}"
             codes = {each["code"] for each in node.status()["problem_details"]}
-            assert "diverged" not in codes, f"a replica diverges: {id}"
+            assert "diverged" not in codes, f"no replica may diverge, but {id} reports {node.status()['problems']}"
         index = self.cluster.nodes["n1"]._runtime.loop.drivers["default"].raft.log.base_index
         self.reach("log since the last snapshot", index > self._log_base)
         self._log_base = index

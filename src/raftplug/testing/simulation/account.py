@@ -116,14 +116,20 @@ class Account:
         self.term = max(self.term, write.term)
         voted = self.votes.setdefault(write.term, write.vote) if write.vote is not None else None
         if voted != write.vote:
-            raise Violation(f"one vote a term: {id} voted for {voted} and {write.vote} in term {write.term}")
+            raise Violation(
+                f"one vote a term: a node votes at most once per term, but {id} voted for {voted} and {write.vote} in "
+                f"term {write.term}"
+            )
         if write.snapshot is not None:
             slot = write.snapshot.slot
             try:
                 reader = snapshot_format.Reader(write.snapshot, lambda number: storage.piece(GROUP, slot, number))
                 deque(snapshot_format.verify(write.snapshot, reader.pieces()), 0)
             except RaftplugError as error:
-                raise Violation(f"snapshots: that of {id} at {write.snapshot.index}: {error}") from None
+                raise Violation(
+                    f"snapshots: a stored snapshot must verify, but that of {id} at index {write.snapshot.index} does "
+                    f"not: {error}"
+                ) from None
             members = core.Configuration.from_plain(reader.configuration)
         if write.snapshot is not None and write.snapshot_resets_log:
             self.durable.clear()
@@ -132,7 +138,10 @@ class Account:
         elif write.snapshot is not None:
             known = max(index for index in self.configurations if index <= write.snapshot.index)
             if members != self.configurations[known]:
-                raise Violation(f"members: a snapshot of {id} holds another configuration than its index had")
+                raise Violation(
+                    f"members: a snapshot must hold the configuration of its index, but that of {id} at index "
+                    f"{write.snapshot.index} has {members.plain()}, not {self.configurations[known].plain()}"
+                )
         if write.snapshot is not None:
             self.base = max(self.base, write.snapshot.index)
             self.durable[write.snapshot.index] = write.snapshot.checksum

@@ -54,7 +54,10 @@ class Alarms(Register):
     def _apply_one(self, transition: Any, at: ApplyContext, index: int, client: int, position: int | None) -> Any:
         self._see(at, index, client, position)
         if self.alarms and self.alarms[0][0] < self._time_us and not self._is_late:
-            self.moments.violated(f"an alarm for {self.alarms[0][0]} did not ring before entry {index}")
+            self.moments.violated(
+                f"an alarm must ring before any later transition, but the one due at {self.alarms[0][0]} had not by "
+                f"entry {index}, at {self._time_us}"
+            )
         try:
             return self.apply_transition(transition)
         finally:
@@ -64,7 +67,9 @@ class Alarms(Register):
     def _see(self, at: ApplyContext, index: int, client: int, position: int | None) -> None:
         """Check that all replicas see the same time and entropy at an index, and that time never goes backwards."""
         if at.time_us < self._time_us:
-            self.moments.violated(f"time goes back from {self._time_us} to {at.time_us} at entry {index}")
+            self.moments.violated(
+                f"time must never decrease, but it went from {self._time_us} to {at.time_us} at entry {index}"
+            )
         self._time_us = at.time_us
         entropy = at.random(position).getrandbits(32)
         self.moments.agree("time and entropy", index, (at.time_us, at.wall_us, at.epoch, client, entropy))
@@ -101,7 +106,9 @@ class Alarms(Register):
     def tick(self, at: ApplyContext) -> None:
         self._see(at, at.index, at.client, None)
         if not self.alarms or self.alarms[0][0] > at.time_us:
-            self.moments.violated(f"a tick at {at.time_us} at entry {at.index}, and no alarm is due")
+            self.moments.violated(
+                f"`tick` must run only for a due alarm, but none is due at entry {at.index}, time {at.time_us}"
+            )
         for _ in range(_RINGS):
             if self.alarms and self.alarms[0][0] <= at.time_us:
                 _, alarm = self.alarms.pop(0)

@@ -40,7 +40,10 @@ class Answers(Component):
             low = sum(each.answered is not None for each in adds)
             value = machine.values.get(f"c{key}", 0)
             if not low <= value <= len(adds):
-                raise Violation(f"exactly once: counter {key} is {value}, acknowledged {low} of {len(adds)}")
+                raise Violation(
+                    f"exactly once: counter c{key} is {value}, but must be between its {low} acknowledged and "
+                    f"{len(adds)} proposed increments"
+                )
 
     def check_history(self) -> None:
         """Check that the clients' history is linearizable."""
@@ -54,8 +57,11 @@ class Answers(Component):
     def _check_count(self, key: str, low: int, value: Any, who: Id) -> None:
         """Check that a read counter includes the `low` increments acknowledged earlier, and only proposed ones."""
         if not low <= (value or 0) <= self.adds_begun[key]:
-            text = f"{value or 0}, with {low} acknowledged before and {self.adds_begun[key]} begun"
-            raise Violation(f"linearizable reads: {who} reads {key} as {text}")
+            text = (
+                f"{value or 0}, but it must be between the {low} increments acknowledged before the read and the "
+                f"{self.adds_begun[key]} proposed"
+            )
+            raise Violation(f"linearizable reads: {who} read {key} as {text}")
 
     def next_probe(self) -> None:
         """Read a counter on a random node, and schedule the next such read."""
@@ -110,8 +116,10 @@ class Answers(Component):
         def look(machine: Any) -> Any:
             if process.node is node and process.disk is disk:
                 if machine.count < process.served:
-                    text = f"{machine.count} transitions, after it has shown {process.served}"
-                    self.world.raise_soon(Violation(f"monotonic reads: {process.id} shows a state of {text}"))
+                    text = f"the state after {machine.count} transitions, having served that after {process.served}"
+                    self.world.raise_soon(
+                        Violation(f"monotonic reads: reads must never go back, but {process.id} served {text}")
+                    )
                 process.served = machine.count
             return machine.query({"key": key})
 
@@ -121,7 +129,11 @@ class Answers(Component):
     def check_state(self, who: Id, driver: Driver, answer: Any) -> None:
         """Check that a replica that knows it has diverged does not respond from the diverged state."""
         if is_wrong(answer) and driver.diverged is not None:
-            self.world.raise_soon(Violation(f"divergence: {who} answers out of a state that it knows to be wrong"))
+            self.world.raise_soon(
+                Violation(
+                    f"divergence: a replica that knows it has diverged must not respond, but {who} returned {answer!r}"
+                )
+            )
 
     def found(self, key: str, low: int, value: Any, who: Id) -> None:
         """Check a counter that was read.  Callbacks must not raise, so a violation is raised in the next event."""

@@ -16,7 +16,6 @@ from raftplug.testing.simulation.client import GroupClient
 from raftplug.testing.simulation.invariants import is_quorum
 from raftplug.testing.simulation.plan import KEYS, MS
 from raftplug.testing.simulation.process import NodeProcess
-from raftplug.testing.simulation.report import Violation
 from raftplug.testing.simulation.world import Component, World
 
 _RETURN_TIMEOUTS = 60
@@ -87,7 +86,11 @@ class Broken(Component):
         limit = world.now + self._for(_RETURN_TIMEOUTS)
         while not world.converged(back):
             if world.now > limit:
-                raise Violation(f"liveness: {', '.join(each.id for each in back)} came back, and did not converge")
+                raise world.stalled(
+                    "liveness",
+                    f"restarted nodes must converge, but {', '.join(each.id for each in back)} did not within "
+                    f"{_RETURN_TIMEOUTS} election timeouts",
+                )
             world.answers.read_where_diverged(back)
             self._step(20 * MS)
         return True
@@ -104,7 +107,10 @@ class Broken(Component):
                 self._step(200 * MS)
                 future = client.propose({"op": "add", "key": KEY, "value": 1})
             if world.now - succeeded > self._for(soon):
-                raise Violation(f"liveness: no write succeeds for {soon} election timeouts, with {what}")
+                raise world.stalled(
+                    "liveness",
+                    f"a quorum must accept writes, but none succeeded for {soon} election timeouts, with {what}",
+                )
             self._step(20 * MS)
 
     def _step(self, time: int) -> None:

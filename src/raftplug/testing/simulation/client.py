@@ -134,7 +134,11 @@ class GroupClient:
                 report.unknown += 1
             else:
                 if isinstance(error, SessionExpired) and self.session() is None:
-                    world.raise_soon(Violation(f"sessions: {self.id} does not open another one"))
+                    world.raise_soon(
+                        Violation(
+                            f"sessions: a client must replace an expired session, but {self.id} reported {error!r}"
+                        )
+                    )
                 report.history.remove(recorded)  # It certainly was not executed.
                 world.answers.reads -= operation["op"] == "get"
             world.note(self.id, operation["op"], operation["key"], type(error).__name__ if error else "ok")

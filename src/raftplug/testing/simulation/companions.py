@@ -33,10 +33,17 @@ class Companions(Component):
     def check(self, process: NodeProcess, group: str, raft: Raft) -> None:
         """Check that there is one leader per term and one committed entry per index."""
         if raft.role == LEADER and self._leaders.setdefault((group, raft.term), process.id) != process.id:
-            raise Violation(f"election safety: two lead term {raft.term} of {group}")
+            raise Violation(
+                f"election safety: a term has at most one leader, but {self._leaders[group, raft.term]} and "
+                f"{process.id} both lead term {raft.term} of {group}"
+            )
         checksum = raft.log.checksum_at(raft.commit)
         if checksum >= 0 and self._committed.setdefault((group, raft.commit), checksum) != checksum:
-            raise Violation(f"state machine safety: {process.id} committed another entry {raft.commit} of {group}")
+            raise Violation(
+                f"state machine safety: all nodes must commit the same entries, but {process.id} committed a "
+                f"conflicting entry at index {raft.commit} of {group}: checksum {checksum}, not "
+                f"{self._committed[group, raft.commit]}"
+            )
 
     def next(self) -> None:
         """Propose to a random group on a random node, and schedule the next proposal."""
@@ -77,7 +84,10 @@ class Companions(Component):
             low = self._acknowledged[group]
             high = self._proposed[group]
             if not low <= value <= high:
-                raise Violation(f"exactly once: {group} counts {value}, acknowledged {low} of {high}")
+                raise Violation(
+                    f"exactly once: the counter of {group} is {value}, but must be between its {low} acknowledged and "
+                    f"{high} proposed increments"
+                )
 
     def agree(self, chosen: list[NodeProcess], group: str, add: Future) -> bool:
         """Return whether the increment `add` is done and these nodes have applied the group's committed entries."""

@@ -42,13 +42,18 @@ class Deadlines:
             if patience and not future.done():
                 self.add(what, future, now + patience)
             elif not future.done():
-                raise Violation(f"no limbo: {what} on {self._id} has no answer {now - deadline} us after its deadline")
+                raise Violation(
+                    f"no limbo: every call must end by its deadline, but {what} on {self._id} is still pending "
+                    f"{now - deadline} us after it"
+                )
 
     def check_closed(self) -> None:
         """Check that all futures are done.  Called when the owner has stopped."""
         for _, _, what, future, _ in self._awaited:
             if not future.done():
-                raise Violation(f"no limbo: {what} on {self._id} has no answer, and that has stopped")
+                raise Violation(
+                    f"no limbo: stopping must end every call, but {what} is still pending after {self._id} has stopped"
+                )
 
     def are_over(self) -> bool:
         """Whether all futures are done."""

@@ -128,10 +128,15 @@ class SimulatedRows(MemoryRows):
         try:
             found = rows_in(Journal(ReadFiles(image), self.where), after)
         except StorageError as error:
-            raise Violation(f"durability: a torn write is taken for damage: {error}") from None
+            raise Violation(
+                f"durability: a journal must open after a torn write, but on {self.where} it raised: {error}"
+            ) from None
         before, whole = self.filled(), after.filled()
         if found not in (before, whole):
-            raise Violation(f"durability: {self.where} holds a part of a torn write")
+            raise Violation(
+                f"durability: a torn write must be all or nothing, but {self.where} holds part of one; compared with "
+                f"the whole write, these rows differ: {differing_rows(found, whole)}"
+            )
         return image, found == whole
 
     def rot(self, chance: random.Random) -> bool:
@@ -173,6 +178,16 @@ class SimulatedRows(MemoryRows):
     def filled(self) -> Rows:
         """Return a copy of the rows, omitting each (kind, group) that has none."""
         return {place: dict(rows) for place, rows in self._values.items() if rows}
+
+
+def differing_rows(one: Rows, other: Rows) -> list[tuple[str, str, int]]:
+    """Return the kind, group and number of the first few rows that differ."""
+    differing = {
+        (*place, number)
+        for place in one.keys() | other.keys()
+        for number, _ in one.get(place, {}).items() ^ other.get(place, {}).items()
+    }
+    return sorted(differing)[:5]
 
 
 def rows_in(journal: Journal, like: SimulatedRows) -> Rows:

@@ -96,7 +96,12 @@ class Executions:
         """Check that all state machines have the same checksum `history` after `count` transitions."""
         if self._histories.setdefault(count, history) != history:
             # Raise later: here the driver would treat the exception as the transition's result.
-            self.world.raise_soon(Violation(f"state machine safety: transition {count} differs between machines"))
+            self.world.raise_soon(
+                Violation(
+                    f"state machine safety: all replicas must execute the same transitions, but after {count} one "
+                    f"has checksum {history}, and another {self._histories[count]}"
+                )
+            )
 
     def executed(self, count: int, history: int, transition: Any, outcome: Any) -> None:
         """Record the outcome of transition number `count` when it is first executed; compare checksums afterwards."""
@@ -106,7 +111,12 @@ class Executions:
         self._histories[count] = history
         id = transition["id"]
         if id in self._outcomes and not self._may_repeat(id):
-            self.world.raise_soon(Violation(f"exactly once: transition {transition} was executed twice"))
+            self.world.raise_soon(
+                Violation(
+                    f"exactly once: a transition must not be repeated, but {transition} was executed again as number "
+                    f"{count}"
+                )
+            )
         self._outcomes[id] = outcome
 
     def _may_repeat(self, id: int) -> bool:
@@ -128,26 +138,26 @@ class Executions:
 
     def _check_answer(self, call: _Call) -> None:
         error = call.future.exception(0)
-        told = f"outcome: {call.who} was told that transition {call.id}"
+        told = f"outcome: a caller must be told the true outcome, but {call.who} was told that transition {call.id}"
         if isinstance(error, OutcomeUnknown):
             return
         if error is not None and not isinstance(error, RaftplugError):
-            raise Violation(f"{told} ended with {type(error).__name__}: {error}")
+            raise Violation(f"{told} ended with {type(error).__name__}, which is no RaftplugError: {error}")
         executed = call.id in self._outcomes
         outcome = self._outcomes.get(call.id)
         if error is None:
             result = call.future.result(0)
             if not executed:
-                raise Violation(f"{told} was executed, and it was not")
+                raise Violation(f"{told} was executed, although no replica executed it")
             is_forgotten = call.was_answered and result is None
             # `is_wrong` recognizes the results that a fault has falsified on purpose.
             if result != outcome and not is_wrong(result) and not is_forgotten:
-                raise Violation(f"{told} gave {result!r}, and it gave {outcome!r}")
+                raise Violation(f"{told} returned {result!r}, although it returned {outcome!r}")
         elif isinstance(error, TransitionFailed):
             if not executed:
-                raise Violation(f"{told} failed, and it was not executed")
+                raise Violation(f"{told} raised an error, although no replica executed it")
             if (error.kind, error.message) != (type(outcome).__name__, str(outcome)):
-                raise Violation(f"{told} failed with {error}, and it gave {outcome!r}")
+                raise Violation(f"{told} failed with {error}, although its outcome was {outcome!r}")
         # A retried transition is exempt: one call may be refused while another call executes it.
         elif executed and call.id not in self._retried:
-            raise Violation(f"{told} was certainly not executed ({type(error).__name__}: {error}), and it was")
+            raise Violation(f"{told} was not executed ({type(error).__name__}: {error}), although it was")

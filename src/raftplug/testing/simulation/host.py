@@ -72,7 +72,9 @@ class SimulatedHost:
     def _turn_node(self, node: NodeLoop) -> None:
         self._run.report.paths["fast_turn" if node.turn() else "full_turn"] += 1
         if node.diagnostics.errors:
-            raise Violation(f"diagnostics: {self.id} has caught errors: {node.diagnostics.errors}")
+            raise Violation(
+                f"diagnostics: monitoring code must not raise, but {self.id} caught {node.diagnostics.errors}"
+            )
 
     def _due(self, node: NodeLoop) -> int:
         """Return when the next loop iteration is due, on the node's clock; 0 if frames are waiting in the inbox."""

@@ -5,6 +5,8 @@ It also checks that every committed entry is synced on a quorum of disks.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from raftplug._base.constants import (
     CANDIDATE,
     CONFIGURATION,
@@ -23,6 +25,7 @@ from raftplug.core import Configuration, Log, Raft, Requester, Sessions
 from raftplug.node.loop import NodeLoop
 from raftplug.replica.driver import Driver
 from raftplug.storage import snapshot_transfer
+from raftplug.testing._descriptions import describe_raft
 from raftplug.testing.simulation.plan import GROUP
 from raftplug.testing.simulation.process import NodeProcess
 from raftplug.testing.simulation.report import Violation
@@ -92,7 +95,11 @@ class Invariants(Component):
             self._check_time(process, driver)
             self._check_behind(process, driver)
             if self._checks.setdefault((last, log.last_term), last_checksum) != last_checksum:
-                text = f"{process.id} has another history up to entry {last}, term {log.last_term}"
+                text = (
+                    f"logs with the same last index and term must be equal, but the log of {process.id} up to index "
+                    f"{last}, term {log.last_term} has checksum {last_checksum}, and another had "
+                    f"{self._checks[last, log.last_term]}"
+                )
                 raise Violation(f"log matching: {text}")
         if role == PRE_CANDIDATE:
             self._check_patience(process, driver, clock)
@@ -106,15 +113,24 @@ class Invariants(Component):
         if process.observer.leader != raft.leader or configuration is not process.configuration:
             process.observer.check_told(raft)
         if driver.divergences.known and not self.world.diverged:
-            raise Violation(f"divergence: {process.id} says {', '.join(map(str, driver.divergences.known.values()))}")
+            raise Violation(
+                f"divergence: no fault has altered a state, but {process.id} reports "
+                f"{', '.join(map(str, driver.divergences.known.values()))}"
+            )
         if driver.diverged is not None:
             self._differed.add(process.id)
         if len(driver.proposals.pending) > self._max_pending:
-            raise Violation(f"bounded queues: {process.id} holds {len(driver.proposals.pending)} proposals")
+            raise Violation(
+                f"bounded queues: {process.id} holds {len(driver.proposals.pending)} proposals, which exceeds "
+                f"max_pending ({self._max_pending})"
+            )
         self.check_calls(process.id, driver.requester)
         is_kept = term != disk.term or raft.vote is None or disk.votes.get(term) == raft.vote
         if not (is_kept or raft.writing or node.writing() or GROUP in node.inspect().unwritten):
-            raise Violation(f"durability: the vote of {process.id} in term {term} is not on its disk")
+            raise Violation(
+                f"durability: a vote must be stored, but {process.id} voted for {raft.vote} in term {term}, its disk "
+                f"has {disk.votes.get(term)}, and no write is pending"
+            )
         installer = driver.installer
         if installer.download is not None:
             self.world.faults.moments.fetches(process, installer.download)
@@ -141,11 +157,16 @@ class Invariants(Component):
 
     def _check_progress(self, process: NodeProcess, driver: Driver, term: int, commit: int, applied: int) -> None:
         if term < process.term:
-            raise Violation(f"monotony: term of {process.id} went from {process.term} to {term}")
+            raise Violation(
+                f"monotony: a term must never decrease, but on {process.id} it went from {process.term} to {term}"
+            )
         # A replica that diverged may resynchronize to an earlier state, provided that it does not respond from it.
         has_copied = process.id in self._differed and not driver.replica_status.may_answer
         if commit < process.commit or (applied < process.applied and not has_copied):
-            raise Violation(f"monotony: commit or applied index of {process.id} went back")
+            raise Violation(
+                f"monotony: the commit and applied indexes must never decrease, but on {process.id} commit went from "
+                f"{process.commit} to {commit}, and applied from {process.applied} to {applied}"
+            )
 
     def _check_time(self, process: NodeProcess, driver: Driver) -> None:
         """Check that logged time has not jumped: no run lasts as long as the session timeout.
@@ -154,7 +175,10 @@ class Invariants(Component):
         """
         now_us = driver.applier.sessions.now_us
         if now_us > SESSION_TIMEOUT_US + self.world.leapt_us:
-            raise Violation(f"sessions: logged time leapt to {now_us} us on {process.id}")
+            raise Violation(
+                f"sessions: logged time must not jump, but on {process.id} it is {now_us} us, and the run allows at "
+                f"most {SESSION_TIMEOUT_US + self.world.leapt_us} us"
+            )
 
     def _check_behind(self, process: NodeProcess, driver: Driver) -> None:
         """Check backpressure: a node whose state machine was too far behind has appended no transition since then."""
@@ -168,7 +192,11 @@ class Invariants(Component):
         if applied != applied_before or log.last_index <= last or log.kind_at(log.last_index) in _OWN_KINDS:
             return
         if commit > applied and log.bytes_between(applied + 1, commit + 1) > self.plan.settings.max_unapplied_bytes:
-            raise Violation(f"bounded queues: {process.id} takes entries, though its machine is too far behind")
+            raise Violation(
+                "bounded queues: a node must accept no transitions beyond max_unapplied_bytes "
+                f"({self.plan.settings.max_unapplied_bytes}), but {process.id} appended entry {log.last_index} with "
+                f"{log.bytes_between(applied + 1, commit + 1)} bytes unapplied"
+            )
 
     def _check_patience(self, process: NodeProcess, driver: Driver, clock: int) -> None:
         """Check that a node campaigns only after an election timeout without a leader (§3.4), or later if reluctant.
@@ -178,12 +206,17 @@ class Invariants(Component):
         settings, waited = driver.settings, clock - driver.raft.contact
         least = 1_000 * settings.election_timeout_ms * (1 + settings.lead_reluctance)
         if waited < least and not settings.quiesce_after_ms:
-            raise Violation(f"priority: {process.id} campaigns after {waited} us, and was to wait for {least}")
+            raise Violation(
+                f"priority: {process.id} must wait {least} us for a leader, but campaigned after {waited} us"
+            )
 
     def check_calls(self, id: Id, requester: Requester) -> None:
         """Check that a client or node has at most `max_pending` requests in flight, plus one that opens its session."""
         if requester.pending() > self._max_pending + 1:
-            raise Violation(f"bounded queues: {id} waits for {requester.pending()} answers")
+            raise Violation(
+                f"bounded queues: {id} has {requester.pending()} requests in flight, which exceeds max_pending "
+                f"({self._max_pending}) plus one to open its session"
+            )
 
     def _check_committed(self, process: NodeProcess, log: Log, commit: int) -> None:
         base = log.base_index
@@ -191,7 +224,10 @@ class Invariants(Component):
             for index in range(max(process.commit, base) + 1, commit + 1):
                 self._commit(process, index, log.checksum_at(index))
         elif commit >= base and commit in self.committed and log.checksum_at(commit) != self.committed[commit]:
-            raise Violation(f"state machine safety: {process.id} replaced the committed entry {commit}")
+            raise Violation(
+                f"state machine safety: a committed entry must never change, but on {process.id} the checksum at index "
+                f"{commit} is {log.checksum_at(commit)}, not {self.committed[commit]}"
+            )
 
     def _check_candidate(self, process: NodeProcess, term: int) -> None:
         if term != process.term_campaigned:
@@ -205,11 +241,18 @@ class Invariants(Component):
         """Check a leader: it is unique in its term, only appends, counts only durable entries, and hears a quorum."""
         (term, last, _), log, base, configuration = log_now, raft.log, raft.log.base_index, raft.configuration
         if self._leaders.setdefault(term, process.id) != process.id:
-            raise Violation(f"election safety: {self._leaders[term]} and {process.id} lead term {term}")
+            raise Violation(
+                f"election safety: a term has at most one leader, but {self._leaders[term]} and {process.id} both lead "
+                f"term {term}"
+            )
         before = process.last_as_leader
         if before is not None and before[0] == term:
             if last < before[1] or (before[1] >= base and log.checksum_at(before[1]) != before[2]):
-                raise Violation(f"leader append-only: {process.id} changed its log in term {term}")
+                raise Violation(
+                    f"leader append-only: a leader must not remove or change entries, but in term {term} the log of "
+                    f"{process.id} ended at index {before[1]} with checksum {before[2]}; now it ends at {last}, and "
+                    f"that checksum is {log.checksum_at(before[1])}"
+                )
             checked = max(before[1], base)
         else:
             process.led_from = last
@@ -228,15 +271,24 @@ class Invariants(Component):
             if not counts and match and peer not in known and self._counts_present_disk(process, raft, peer):
                 counts = match > max([*disk.durable, *disk.acknowledged], default=disk.base)
             if counts:
-                raise Violation(f"durability: {process.id} counts entry {match}, which is not on the disk of {peer}")
+                raise Violation(
+                    f"durability: a leader may count only durable entries, but {process.id} has match index {match} "
+                    f"for {peer}, whose disk lacks that entry; its last (term, index) is {disk.last}"
+                )
             if progress.in_flight() > window:
-                raise Violation(f"window: {process.id} has more appends on their way to {peer} than it may")
+                raise Violation(
+                    f"window: {process.id} has {progress.in_flight()} appends in flight to {peer}, which exceeds "
+                    f"window_appends ({window})"
+                )
         if "little_room" in self.plan.faults:
             # Entries from before the election may be committed without the leader knowing it.
             own = max(raft.commit, base, process.led_from)
             held = log.bytes_between(own + 1, last + 1) if last > own else 0
             if held > self.plan.settings.max_uncommitted_bytes + _ENTRIES_BYTES:
-                raise Violation(f"bounded queues: {process.id} holds {held} bytes that are not committed")
+                raise Violation(
+                    f"bounded queues: leader {process.id} holds {held} uncommitted bytes, which exceeds "
+                    f"max_uncommitted_bytes ({self.plan.settings.max_uncommitted_bytes})"
+                )
         if configuration is not process.configuration or raft.quiesced or GROUP in process.quiet_under:
             process.elected_at = clock  # Restart the check-quorum period: new or quiesced members could not respond.
         oldest = clock - 2_000 * self.plan.settings.election_timeout_ms
@@ -245,7 +297,11 @@ class Invariants(Component):
             extended = process.node.inspect().extended.get(GROUP, 0) if process.node is not None else 0
             if extended > oldest:
                 return
-            raise Violation(f"check-quorum: {process.id} leads, and has not heard of a quorum for too long")
+            raise Violation(
+                f"check-quorum: a leader must step down after two election timeouts without a quorum, but {process.id} "
+                f"still leads term {term}, and has heard only {_listed(process.heard_since(oldest))} of the voters "
+                f"{_voters(configuration)}"
+            )
 
     def _check_protocol(self, process: NodeProcess, raft: Raft, old: NodeProcess, first: int) -> None:
         """Check that a leader's entries from `first` on do not raise the protocol version while `old` is a member.
@@ -263,7 +319,10 @@ class Invariants(Component):
             if raised and StateLimits.in_tick(payload) and process.driver().sessions.protocol.version >= raised.version:
                 continue  # A tick with state limits only repeats the version that the group already has.
             if raised is not None and not raised.epoch:  # Restores are exempt: they require all nodes to be upgraded.
-                raise Violation(f"protocol: {process.id} raises it to {raised.version}, and {old.id} has version 1")
+                raise Violation(
+                    f"protocol: the version must not exceed any member's, but {process.id} raised it to "
+                    f"{raised.version} while {old.id} supports only version 1"
+                )
 
     def _check_quiet(self, process: NodeProcess, node: NodeLoop, group: str, clock: int) -> None:
         """Check a quiesced replica: it must still hear from its leader's process.
@@ -276,32 +335,55 @@ class Invariants(Component):
         before, process.quiet_under[group] = process.quiet_under.get(group, under), under
         # Compare only within a term: in one iteration a replica may wake up and quiesce again in a later term.
         if before[0] == raft.term and before != under:
-            raise Violation(f"quiet: {process.id} sleeps on in {group}, and another process is {raft.leader} now")
+            raise Violation(
+                f"quiet: a replica must wake up if its leader's process changes, but {process.id} is still quiesced in "
+                f"{group}; (term, leader, nonce) went from {before} to {under}"
+            )
         heard = process.heard_since(oldest)
         alone = raft.leader not in heard or (raft.role == LEADER and not is_quorum(raft.configuration, heard))
         # If no iteration was late, the node has received all frames, so it should have noticed the silence.
         if alone and process.late_at < oldest:
-            raise Violation(f"quiet: {process.id} sleeps on in {group}, and has not heard who must be there")
+            raise Violation(
+                f"quiet: a replica must wake up if its leader or its quorum is silent, but {process.id} is still "
+                f"quiesced in {group} under leader {raft.leader}, and has heard only {_listed(heard)}"
+            )
         if raft.commit != raft.log.last_index:
-            raise Violation(f"quiet: {process.id} sleeps in {group}, and does not know all to be committed")
+            raise Violation(
+                f"quiet: a replica may quiesce only with its whole log committed, but {process.id} did so in {group} "
+                f"with commit index {raft.commit} and last index {raft.log.last_index}"
+            )
         # Every member that a quiesced leader hears holds the whole log durably.
         for peer, progress in raft.progress.items() if raft.role == LEADER else ():
             if peer not in view.lost and progress.match != raft.log.last_index:
-                raise Violation(f"quiet: {process.id} sleeps and leads {group}, and {peer} lacks entries")
+                raise Violation(
+                    f"quiet: a leader may quiesce only if its reachable peers have its whole log, but {process.id} did "
+                    f"so in {group} with last index {raft.log.last_index}, while {peer} matches {progress.match}"
+                )
 
     def _check_witnesses(self, process: NodeProcess, driver: Driver) -> None:
         """Check that a witness never leads or executes anything, and that a non-witness also holds its newest entry."""
         if driver.raft.transferee in self.plan.witnesses:
-            raise Violation(f"witnesses: {process.id} hands leadership to one")
+            raise Violation(
+                f"witnesses: a witness must never lead, but {process.id} is transferring leadership to the witness "
+                f"{driver.raft.transferee}"
+            )
         if process.id not in self.plan.witnesses:
             return
         if driver.raft.role in (CANDIDATE, LEADER):
-            raise Violation(f"witnesses: {process.id} is one, and wants to lead")
+            raise Violation(
+                f"witnesses: a witness must never campaign or lead, but {process.id} is {describe_raft(driver.raft)}"
+            )
         if driver.machine.count or driver.sessions.snapshot() != Sessions().snapshot():
-            raise Violation(f"witnesses: {process.id} is one, and executed something")
+            raise Violation(
+                f"witnesses: a witness must execute nothing, but {process.id} has executed {driver.machine.count} "
+                "transitions or has sessions"
+            )
         others = [each for each in self.world.processes.values() if each.id not in self.plan.witnesses]
         if not any(each.lost or each.disk.repairing or each.disk.last >= process.disk.last for each in others):
-            raise Violation(f"witnesses: {process.id} alone holds the newest entries")
+            raise Violation(
+                f"witnesses: a full replica must hold every entry of a witness, but only the witness {process.id} has "
+                f"reached (term, index) {process.disk.last}"
+            )
 
     def _check_members(self, process: NodeProcess, raft: Raft) -> None:
         """Check that the configuration in use is in the log, and the rules for membership changes.
@@ -310,31 +392,50 @@ class Invariants(Component):
         """
         index, log = raft.configuration_index, raft.log
         if index > log.base_index and (index > log.last_index or log.kind_at(index) != CONFIGURATION):
-            raise Violation(f"members: {process.id} goes by entry {index}, which is no configuration of its log")
+            raise Violation(
+                f"members: the configuration in use must be in the log, but {process.id} uses index {index}, which is "
+                f"no configuration entry of its log (last index {log.last_index})"
+            )
         known = raft.configuration.directory_ids.get(process.id)
         if known is not None and known != process.disk.directory_id and raft.role != FOLLOWER:
-            raise Violation(f"members: {process.id} is known by another disk, and wants to lead")
+            raise Violation(
+                f"members: a node on the wrong data directory must not campaign or lead, but {process.id} has "
+                f"directory {process.disk.directory_id!r} in place of {known!r}, and is {describe_raft(raft)}"
+            )
         if raft.role == LEADER and raft.configuration is not process.configuration:
             if log.term_at(index) == raft.term and log.term_at(raft.commit) != raft.term:
-                raise Violation(f"members: {process.id} changes them before it committed anything in its term")
+                raise Violation(
+                    "members: a leader must commit an entry of its term before it changes the members, but "
+                    f"{process.id} appended configuration {index} in term {raft.term}, while its commit index "
+                    f"{raft.commit} is of term {log.term_at(raft.commit)}"
+                )
             self.world.faults.moments.changed_members(
                 process, {str(id) for id in raft.configuration.voters if id not in process.configuration.voters}
             )
             if sum(each > self.highest_commit for each in process.disk.configurations) > 1:
-                raise Violation(f"members: {process.id} has two changes under way")
+                raise Violation(
+                    f"members: only one change may be uncommitted, but {process.id} has configurations at "
+                    f"{sorted(process.disk.configurations)}, and the highest commit index is {self.highest_commit}"
+                )
 
     def _elected(self, process: NodeProcess, term: int, log: Log, clock: int) -> None:
         """Check a process that has just become the leader of a new term."""
         process.elected_at = clock
         # A leader that is being removed may lead until the entry is committed (Ongaro 2014 §4.2.2).
         if not any(members.is_voter(process.id) for members in process.disk.configurations.values()):
-            raise Violation(f"election safety: {process.id} leads term {term} and is no voter")
+            raise Violation(
+                f"election safety: only a voter may lead, but {process.id} leads term {term}, and no configuration on "
+                "its disk makes it a voter"
+            )
         # A vote counts only if it is on the disk whose directory id is in the configuration.
         members = process.driver().raft.configuration
         everybody = self.world.processes.values()
         voters = {each.id for each in everybody if each.voted_for(process.id, term, members.directory_ids.get(each.id))}
         if not is_quorum(members, voters):
-            raise Violation(f"election safety: {process.id} leads term {term} with votes on {len(voters)} disks")
+            raise Violation(
+                f"election safety: a leader needs durable votes from a quorum, but {process.id} leads term {term} with "
+                f"those of {_listed(voters)}; the voters are {_voters(members)}"
+            )
         self._check_completeness(process.id, term, log)
         self.world.faults.moments.elected(process)
 
@@ -344,11 +445,17 @@ class Invariants(Component):
         if term <= self._commit_term or highest < log.base_index:
             return
         if highest > log.last_index or log.checksum_at(highest) != self.committed[highest]:
-            raise Violation(f"leader completeness: {id} leads term {term} without what is committed")
+            raise Violation(
+                f"leader completeness: a new leader must hold every committed entry, but {id} leads term {term} "
+                f"without committed entry {highest}; its log ends at index {log.last_index}, term {log.last_term}"
+            )
 
     def _commit(self, process: NodeProcess, index: int, checksum: int) -> None:
         if self.committed.setdefault(index, checksum) != checksum:
-            raise Violation(f"state machine safety: {process.id} committed another entry {index}")
+            raise Violation(
+                f"state machine safety: all nodes must commit the same entries, but {process.id} committed a "
+                f"conflicting entry at index {index}: checksum {checksum}, not {self.committed[index]}"
+            )
         if index > self.highest_commit:
             self.highest_commit, self._commit_term = index, process.driver().raft.term
             ids = process.driver().raft.configuration_at(index).members()
@@ -362,7 +469,10 @@ class Invariants(Component):
                 if is_quorum(members, holders):
                     break
             else:
-                raise Violation(f"durability: entry {index} is committed, and on {len(holders)} disks only")
+                raise Violation(
+                    f"durability: a committed entry must be on a quorum of disks, but {process.id} committed entry "
+                    f"{index} while only {_listed(holders)} hold it; the voters are {_voters(members)}"
+                )
             self.check_electable()
 
     def check_electable(self) -> None:
@@ -383,7 +493,10 @@ class Invariants(Component):
                 ]
                 voters = {other.id for other in counted if other.disk.last <= each.disk.last}
                 if is_quorum(members, voters):
-                    raise Violation(f"leader completeness: entry {index} is committed, {each.id} could win without it")
+                    raise Violation(
+                        f"leader completeness: no node may be electable without a committed entry, but {each.id} lacks "
+                        f"entry {index}, and could win with the votes of {_listed(voters)}"
+                    )
 
     def check_removed(self, process: NodeProcess) -> None:
         """Check that a current member is not told to stop, once its log contains the entry that added it.
@@ -394,7 +507,10 @@ class Invariants(Component):
         if since is None or process.id not in raft.configuration.members():
             return
         if since <= raft.commit or (since <= raft.log.last_index and process.holds(since, self.committed[since])):
-            raise Violation(f"members: {process.id} is a member since entry {since}, and was told to stop")
+            raise Violation(
+                f"members: only a removed node may be told to stop, but {process.id} was, and has been a member since "
+                f"entry {since}"
+            )
 
     def check_given(self, process: NodeProcess, target: Id, body: bytes) -> None:
         """Check that a node keeps a snapshot while another node downloads it, even after it has made a newer one."""
@@ -405,7 +521,10 @@ class Invariants(Component):
         elif process.driver().damage.findings:
             return  # A corrupt snapshot need not be kept.
         elif digest in process.kept[-2:] and now - process.given.get((target, digest), -NEVER) < recently:
-            raise Violation(f"snapshots: {process.id} dropped one that is being fetched")
+            raise Violation(
+                f"snapshots: a snapshot must be kept during a download, but {process.id} dropped one that it sent a "
+                f"piece of to {target} {now - process.given[target, digest]} us ago"
+            )
 
 
 def is_quorum(configuration: Configuration, ids: set[str] | set[Id]) -> bool:
@@ -417,3 +536,12 @@ def is_quorum(configuration: Configuration, ids: set[str] | set[Id]) -> bool:
     if outgoing and 2 * len(ids.intersection(outgoing)) <= len(outgoing):
         return False
     return 2 * len(ids.intersection(voters)) > len(voters) if voters else bool(outgoing)
+
+
+def _listed(ids: Iterable[Id]) -> list[Id]:
+    return sorted(ids, key=str)
+
+
+def _voters(configuration: Configuration) -> str:
+    outgoing = f" and, outgoing, {_listed(configuration.outgoing)}" if configuration.outgoing else ""
+    return f"{_listed(configuration.voters)}{outgoing}"

@@ -54,8 +54,15 @@ class Liveness(Component):
             self._broken.reach(client)
             return
         if self._unwanted():
-            raise Violation(f"identity: {', '.join(self._unwanted())} runs on, though all others know a later life")
-        raise Violation(f"liveness: {', '.join(sorted(majority))} did not elect, commit and converge in time")
+            raise Violation(
+                f"identity: a superseded process must stop, but {', '.join(self._unwanted())} still runs, although all "
+                "other nodes know a later incarnation"
+            )
+        raise self.world.stalled(
+            "liveness",
+            f"after the faults a majority must elect a leader, commit and converge, but {', '.join(sorted(majority))} "
+            "did not",
+        )
 
     def _stop_faults(self) -> None:
         network = self.world.network
@@ -191,7 +198,11 @@ class Liveness(Component):
             if future is None or future.done():
                 future = client.propose({"op": "add", "key": f"c{KEYS}", "value": 1})
             if self.world.now > limit:
-                raise Violation("divergence: a state differs from the others, and nobody says so")
+                raise Violation(
+                    "divergence: digests must expose an altered state, but no node has reported that of "
+                    f"{[each.id for each in chosen if each.node is not None and each.machine().flipped]} within 40 "
+                    "election timeouts"
+                )
             self.world.step()
 
     def _majority_of_the_newest(self) -> list[str]:

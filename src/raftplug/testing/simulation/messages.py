@@ -99,12 +99,21 @@ class Messages(Component):
         """Check that a node accepts no item from an incarnation older than one that it has already accepted."""
         boot = self.boots.get(nonce)
         if boot is None and not is_client(source):
-            raise Violation(f"identity: {process.id} takes what {source} of another cluster says")
+            raise Violation(
+                f"identity: messages of other clusters must be dropped, but {process.id} accepted one from a foreign "
+                f"{source}"
+            )
         if boot is not None and source != process.id:
             last, known = process.heard_lives.get((source, directory_id), (0, 0))
             if boot < last or (boot == last and nonce != known):
-                raise Violation(f"identity: {process.id} takes what boot {boot} of {source} says, after {last}")
+                raise Violation(
+                    f"identity: messages of earlier incarnations must be dropped, but {process.id} accepted one from "
+                    f"boot {boot} (nonce {nonce}) of {source} after boot {last} (nonce {known})"
+                )
             if nonce in self.false:
-                raise Violation(f"identity: {process.id} takes what {source} says in a life that counts no more")
+                raise Violation(
+                    f"identity: messages of superseded incarnations must be dropped, but {process.id} accepted one "
+                    f"from boot {boot} of {source}"
+                )
             if nonce != known:
                 process.heard_lives[source, directory_id] = (boot, nonce)

@@ -69,7 +69,12 @@ class NamedClient(GroupClient):
 
     def _go_on_under_another_name(self) -> None:
         if self.world.leapt_us + self.world.now < NAMED_SESSION_TIMEOUT_US:
-            self.world.raise_soon(Violation(f"sessions: {self.session()} has ended before its time"))
+            self.world.raise_soon(
+                Violation(
+                    f"sessions: a named session must last {NAMED_SESSION_TIMEOUT_US} us, but {self.session()} expired "
+                    f"after at most {self.world.leapt_us + self.world.now} us"
+                )
+            )
         self._generation += 1
         self._transitions, self._open = {}, set()
         self.world.after(0, self.crash)

@@ -44,13 +44,19 @@ class Observer:
         self._count_event()
         if arguments.get("group") == GROUP and name == "raftplug_leader_changed":
             if arguments["term"] < self.term:
-                raise Violation(f"events: {self._id} tells of term {arguments['term']} after {self.term}")
+                raise Violation(
+                    f"events: reported terms must never decrease, but {self._id} reported term {arguments['term']} "
+                    f"after {self.term}"
+                )
             self.leader, self.term = arguments["leader"], arguments["term"]
         elif arguments.get("group") == GROUP and name == "raftplug_configuration_changed":
             self.members = arguments["configuration"]
         refused = name == "raftplug_snapshot" and arguments["kind"] == "refused" and arguments["group"] == GROUP
         if refused and not self._rows.damaged_pieces():
-            raise Violation(f"snapshots: {self._id} put the pieces of one together as something else")
+            raise Violation(
+                f"snapshots: only a corrupt snapshot may be refused, but {self._id} refused one although no piece on "
+                "its disk is damaged"
+            )
 
     def _count_event(self) -> None:
         """Put an event into the queue, and drain the queue unless the observer is slow."""
@@ -74,12 +80,21 @@ class Observer:
 
         call_for_each(taken, observe)
         if self._seen != self._count:
-            raise Violation(f"events: an observer of {self._id} lost some, and is not told how many")
+            raise Violation(
+                "events: an observer must receive each event in order or be told how many it lost, but that of "
+                f"{self._id} cannot account for all {self._count}"
+            )
 
     def check_told(self, raft: Raft) -> None:
         """Check that the events so far have reported the current leader and the current members."""
         if self.leader != raft.leader:
-            raise Violation(f"events: {self._id} follows {raft.leader}, and told of {self.leader}")
+            raise Violation(
+                f"events: every leader change must be reported, but the leader of {self._id} is {raft.leader}, and its "
+                f"last event named {self.leader}"
+            )
         members = [*raft.configuration.plain()[:4], list(raft.configuration.witnesses)]
         if self.members is not None and self.members != members:
-            raise Violation(f"events: the members that {self._id} told of are not those that it has")
+            raise Violation(
+                f"events: every membership change must be reported, but {self._id} has {members}, and its last event "
+                f"had {self.members}"
+            )

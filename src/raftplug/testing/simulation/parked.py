@@ -116,7 +116,10 @@ class Parked(Component):
         if "key" in query:
             self.world.answers.found(query["key"], low, answer, process.id)
         elif "cursor" in query and answer is None and known > query["cursor"]:
-            text = f"waiting queries: {process.id} has no event after {query['cursor']}, and {known} was known"
+            text = (
+                f"waiting queries: a response must include all events known before the query, but {process.id} "
+                f"returned none after {query['cursor']}, although {known} was known"
+            )
             self.world.raise_soon(Violation(text))
 
     # -- the checks ----------------------------------------------------------------------------------------------------
@@ -130,7 +133,10 @@ class Parked(Component):
         knew = before.has_diverged
         self._count(process, driver, before)
         if knew and before.has_diverged and not driver.replica_status.may_read and driver.waits.parked():
-            raise Violation(f"waiting queries: {process.id} knows that its state is wrong, and lets callers wait")
+            raise Violation(
+                f"waiting queries: a diverged replica must release its waiting queries, but {process.id} still holds "
+                f"{len(driver.waits.parked())}"
+            )
         machine = driver.machine
         has_state = driver.is_witness is False and driver.applied >= driver.raft.log.base_index
         if not has_state or driver.job.since is not None or not isinstance(machine, Alarms):
@@ -138,7 +144,10 @@ class Parked(Component):
         due = machine.due()
         _, awaited = driver.applier.ticks.deadline
         if awaited != (NEVER if due is None else due):
-            raise Violation(f"logged time: {process.id} awaits {awaited}, and its next alarm is due at {due}")
+            raise Violation(
+                f"logged time: a replica must wait for its next alarm, but the deadline of {process.id} is {awaited}, "
+                f"and the alarm is due at {due}"
+            )
         queries = driver.applied, driver.waits.parked()
         if queries != before.queries:
             before.queries = queries
@@ -146,7 +155,10 @@ class Parked(Component):
                 with suppress(ValueError):  # An error also counts as a response.
                     if type(machine.query(codec.decode(query))) is Wait:
                         continue
-                raise Violation(f"waiting queries: {process.id} has an answer to {codec.decode(query)}, and waits")
+                raise Violation(
+                    f"waiting queries: a query must return once it has a result, but {process.id} still holds "
+                    f"{codec.decode(query)} at applied index {driver.applied}"
+                )
         self._check_ticks(process, driver, before, due)
 
     def _check_ticks(self, process: NodeProcess, driver: Driver, before: _Before, due: int | None) -> None:
@@ -164,7 +176,10 @@ class Parked(Component):
         overdue = (raft.term, due or 0) if is_overdue and not ticks else (0, 0)
         turn = process.node.now if process.node is not None else 0, driver.turns
         if overdue[0] and overdue == before.overdue and turn != before.turn:
-            raise Violation(f"logged time: {process.id} leads, and does not tick for what is due at {due}")
+            raise Violation(
+                f"logged time: a leader must log a tick for a due alarm, but {process.id} has none for the alarm at "
+                f"{due}, and its logged time is {driver.leadership.logged_us()}"
+            )
         before.overdue, before.turn = overdue, turn
         if is_overdue and ticks and ticks[-1] == log.last_index and before.tick[0] != log.last_index:
             self.world.faults.moments.ticks(process)

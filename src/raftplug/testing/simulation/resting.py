@@ -11,7 +11,6 @@ from raftplug.testing.simulation.client import GroupClient
 from raftplug.testing.simulation.invariants import is_quorum
 from raftplug.testing.simulation.plan import MS
 from raftplug.testing.simulation.process import NodeProcess
-from raftplug.testing.simulation.report import Violation
 from raftplug.testing.simulation.watcher import Watcher
 
 _ROUNDS = 2
@@ -55,7 +54,7 @@ class Resting(Broken):
             since = min(since, world.now) if world.rests() else NEVER
             return world.now - since >= lasts_us
 
-        self._require(has_lasted, _REST, "the nodes do not rest")
+        self._require(has_lasted, _REST, "the idle nodes to rest")
         return world.leading()
 
     def _round(self, client: GroupClient, leader: NodeProcess, has_alarm: bool) -> None:
@@ -78,12 +77,12 @@ class Resting(Broken):
         strike(victim)
         more = _DEAF if strike == self._deafen else 0
         if strike in strikes[:4] and chance.random() < 0.3:
-            self._require(lambda: any(each.leads() for each in heirs), _ELECT + more, f"nobody leads {what}")
+            self._require(lambda: any(each.leads() for each in heirs), _ELECT + more, f"a new leader {what}")
         self._step(self._a_while())
         self._ask(client, chance.choice(heirs), _ANSWER + more, what)
         if has_alarm:
             left = _ALARM + _ALARM // 8 + _ELECT + more - (world.now - began) // self._for(1)
-            self._require(lambda: not world.parked.left(heirs[0]), left, f"an alarm does not ring {what}")
+            self._require(lambda: not world.parked.left(heirs[0]), left, f"the alarm to ring {what}")
         victim.paused_until = 0
         victim.wake()
         world.answers.probe(victim, key=KEY)  # The victim may believe that it still leads.
@@ -110,14 +109,14 @@ class Resting(Broken):
                 return False
             return bool(futures[-1].done())
 
-        self._require(is_answered, timeouts, f"a request has no answer {what}")
+        self._require(is_answered, timeouts, f"a response to a request {what}")
 
-    def _require(self, holds: Callable[[], bool], timeouts: int, otherwise: str) -> None:
+    def _require(self, holds: Callable[[], bool], timeouts: int, expected: str) -> None:
         """Run the simulation until `holds()` is true.  Raise `Violation` after `timeouts` election timeouts."""
         limit = self.world.now + self._for(timeouts)
         while not holds():
             if self.world.now > limit:
-                raise Violation(f"rest: {otherwise}, for {timeouts} election timeouts")
+                raise self.world.stalled("rest", f"expected {expected} within {timeouts} election timeouts")
             self._step(20 * MS)
 
     def _a_while(self) -> int:

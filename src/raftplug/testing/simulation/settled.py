@@ -36,7 +36,10 @@ class Settled(Component):
             if left is None:
                 return
             if self.world.now > limit:
-                raise Violation(f"left over: {left}")
+                raise Violation(
+                    f"left over: an idle cluster must release its resources, but after {_TIMEOUTS} election timeouts "
+                    f"{left}"
+                )
             until = self.world.now + _POLL_INTERVAL_US
             while self.world.now < until and self.world.queue:
                 self.world.step()

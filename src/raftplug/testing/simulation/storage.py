@@ -14,7 +14,7 @@ from raftplug.storage.interface import PeerIncarnation, Write
 from raftplug.storage.journal import Journal
 from raftplug.storage.records import RecordStorage
 from raftplug.storage.rows import Delete, Put, Transactional
-from raftplug.testing.simulation.disk import SimulatedRows, rows_in
+from raftplug.testing.simulation.disk import SimulatedRows, differing_rows, rows_in
 from raftplug.testing.simulation.files import Image, ReadFiles, RecordedFiles
 from raftplug.testing.simulation.report import Violation
 from raftplug.testing.simulation.run import Run
@@ -30,7 +30,9 @@ class ReportingStorage(RecordStorage):
             super().commit(writes, heard)
         except StorageFailed as error:
             if error.__cause__ is not None:  # An injected failure has no cause.
-                raise Violation(f"durability: a commit fails without a fault: {error}") from error
+                raise Violation(
+                    f"durability: only an injected fault may fail a commit, but one failed with: {error}"
+                ) from error
             raise
         if self.on_commit is not None:
             self.on_commit(writes)
@@ -73,7 +75,12 @@ class JournalRows(Transactional):
 
     def _read(self, read: Callable[[Transactional], Any]) -> Any:
         if read(self._journal) != read(self._written):
-            self._run.raise_soon(Violation(f"durability: the journal on the {self.where} reads what was not written"))
+            self._run.raise_soon(
+                Violation(
+                    f"durability: a journal must read back what was written, but that on the {self.where} returned "
+                    f"{read(self._journal)!r:.200}, not {read(self._written)!r:.200}"
+                )
+            )
         return read(self._disk)
 
     def names(self, table: str) -> Any:
@@ -124,8 +131,13 @@ class JournalRows(Transactional):
             journal = Journal(ReadFiles(image), self.where)
             found = rows_in(journal, self._written)
         except StorageError as error:
-            raise Violation(f"durability: a journal does not open after a crash: {error}") from None
+            raise Violation(
+                f"durability: a journal must open after a crash, but that on the {self.where} raised: {error}"
+            ) from None
         if journal.lost or found != self._written.filled():
-            raise Violation(f"durability: the journal on the {self.where} lacks committed rows after a crash")
+            raise Violation(
+                f"durability: committed rows must survive a crash, but in the journal on the {self.where} these "
+                f"differ: {differing_rows(found, self._written.filled())}; it reports as lost: {journal.lost}"
+            )
         self._disk.crashed = image, found
         self._run.note("journal", *(crc32(image[name]) for name in sorted(image)))

@@ -47,7 +47,9 @@ class Timeline:
             self.events.setdefault(number, value)
         known = self._values.setdefault((what, number), value)
         if known != value:
-            self.violated(f"{what} at {number} is {value} on one replica, and {known} on another")
+            self.violated(
+                f"all replicas must see the same {what} at {number}, but one has {value}, and another {known}"
+            )
 
     def rang(self, alarm: int, index: int) -> None:
         """Check that an alarm rings at the same log index on every replica, and not before it is due."""
@@ -56,7 +58,9 @@ class Timeline:
         self.agree("alarm", alarm, index)
         earliest, leapt_us = self._asked[alarm]
         if self._run.now + self._run.leapt_us - leapt_us < earliest:
-            self.violated(f"alarm {alarm} rings {earliest - self._run.now} us early")
+            self.violated(
+                f"an alarm must not ring before it is due, but alarm {alarm} rang {earliest - self._run.now} us early"
+            )
 
     def violated(self, text: str) -> None:
         """Raise a violation in the next event.  Raised here, it would look like an exception of the state machine."""

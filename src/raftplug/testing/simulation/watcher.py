@@ -39,7 +39,9 @@ class Watcher(GroupClient):
     def _take_answer(self, query: Any) -> Future:
         """Serve as the `Watch`'s query function: check its cursor, and return the response that has already arrived."""
         if query != {"cursor": self._asked}:
-            raise Violation(f"watch: {self.id} asks for {query}, and has seen event {self._asked}")
+            raise Violation(
+                f"watch: a watch must resume after its last event, but {self.id} sent {query} after event {self._asked}"
+            )
         return self._answer
 
     def _start(self) -> None:
@@ -76,17 +78,26 @@ class Watcher(GroupClient):
         if isinstance(error, QueryFailed):
             dropped = int(error.message.rpartition(" ")[2])
             if dropped <= self._asked:
-                raise Violation(f"watch: {self.id} asks for the events after {self._asked}, and got {error}")
+                raise Violation(
+                    f"watch: only a cursor before the retained events may fail, but {self.id} asked for the events "
+                    f"after {self._asked}, and got {error}"
+                )
             self._watch_from(dropped)
         if error is not None or is_wrong(answer.result(0)):
             return
         if answer.result(0) is None and known > self._asked:
-            raise Violation(f"watch: {self.id} was not shown event {known}, which was known before it asked")
+            raise Violation(
+                f"watch: a response must include all events known before the query, but {self.id} got none after "
+                f"{self._asked}, although {known} was known"
+            )
         self._answer, before = answer, self.seen
         events: list[Any] = next(self._watch, [])
         expected = [self.world.timeline.events[revision] for revision in range(before + 1, before + 1 + len(events))]
         if events != expected or self.seen != before + len(events):
-            raise Violation(f"watch: {self.id} was shown {events} after event {before}, and goes on at {self.seen}")
+            raise Violation(
+                f"watch: events must arrive in order and without gaps, but after event {before} {self.id} got {events} "
+                f"and the cursor {self.seen}, not {expected} and {before + len(events)}"
+            )
         self.world.timeline.learn(self.seen)
 
     def operation(self, chance: random.Random) -> dict[str, Any]:

@@ -11,6 +11,8 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from raftplug._base.ids import Id
+from raftplug.testing._descriptions import describe_raft
+from raftplug.testing.simulation.report import Violation
 from raftplug.testing.simulation.run import Run
 
 if TYPE_CHECKING:
@@ -80,6 +82,14 @@ class World(Run):
         ids = leader.driver().raft.configuration.members() if leader is not None else []
         nodes = [self.processes[id].node for id in ids]
         return bool(nodes) and all(node is not None and node.inspect().resting for node in nodes)
+
+    def stalled(self, invariant: str, text: str) -> Violation:
+        """Return the violation for a wait that has timed out, with the state of each node's replica."""
+        states = [
+            f"{id}: {'down' if each.node is None else describe_raft(each.driver().raft)}"
+            for id, each in self.processes.items()
+        ]
+        return Violation(f"{invariant}: {text} [{'; '.join(states)}]")
 
     def newest(self) -> tuple[NodeProcess, list[NodeProcess]]:
         """Return the node with the newest log, and the list of nodes from which it was chosen.

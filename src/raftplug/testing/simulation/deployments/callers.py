@@ -218,14 +218,18 @@ class Callers:
         try:
             answer = await call.on(idempotent(self._proxy(release, subject, reader), call.idempotency_key))
         except OutcomeUnknown as error:
-            raise Violation(f"liveness: {text} has no answer") from error
+            raise Violation(
+                f"liveness: every call must get a response within {TIMEOUT_MS} ms, but {text} got none"
+            ) from error
         except (ClusterError, SessionExpired) as error:  # The call was not executed.
             self._stage.note(text, "->", type(error).__name__)
         except Exception as error:
             # A call may need a version that is not in effect yet.  Its proxy must then wait for that version, and
             # may raise UpgradePending only after the timeout.
             if getattr(error, "kind", None) != UpgradePending.__name__ or self._stage.now < deadline:
-                raise Violation(f"model: {text} fails: {error}") from error
+                raise Violation(
+                    f"model: a call must behave as in plain Python, but {text} raised {type(error).__name__}: {error}"
+                ) from error
             self._stage.note(text, "->", UpgradePending.__name__)
         else:
             self._stage.note(text, "->", answer)
@@ -244,7 +248,9 @@ class Callers:
         first_results = [result for kept_call, result in subject.idempotent_calls if kept_call == call]
         expected = first_results[0] if first_results else call.on(subject.model)
         if answer != expected:
-            raise Violation(f"model: {text} gives {answer}, and plain Python {expected}")
+            raise Violation(
+                f"model: a call must behave as in plain Python, but {text} returned {answer}, not {expected}"
+            )
         if call.idempotency_key is not None:
             subject.idempotent_calls.append((call, expected))
         self._stage.report.acknowledged += 1

@@ -58,7 +58,12 @@ class History:
         self.count = max(self.count, row_count)
         first = self._heads.setdefault(row_count, answer)
         if first.head != answer.head:
-            self._run.raise_soon(Violation(f"contradicted: '{first.text}' by '{answer.text}'"))
+            self._run.raise_soon(
+                Violation(
+                    f"contradicted: '{first.text}' by '{answer.text}': equal row counts must have equal hashes, but "
+                    f"(count, hash) is {first.head} and {answer.head}"
+                )
+            )
 
     def check(self, who: str, rows: Rows, after: int) -> None:
         """Check `rows`, the result of a linearizable read at node `who`, against the first `after` answers.
@@ -67,18 +72,27 @@ class History:
         """
         places = {token: place for place, (token, _, _) in enumerate(rows, 1)}
         if len(places) != len(rows):
-            raise Violation(f"exactly once: {who} has executed a call twice")
+            repeated = [token for place, (token, _, _) in enumerate(rows, 1) if places[token] != place]
+            raise Violation(
+                f"exactly once: a call must not be repeated, but {who} has several rows for the calls {repeated}"
+            )
         reached = [0]  # reached[n] is the last row that any of the first n answers has shown.
         for answer in self.answers[:after]:
             place = answer.head[0] if answer.head else places.get(answer.token, 0)
             if _is_contradicted(answer, rows, place, is_executed=answer.token in places):
                 found = f"row {place}: {rows[place - 1]}" if 0 < place <= len(rows) else "no such row"
-                raise Violation(f"contradicted: '{answer.text}' by {who}, which has {found}")
+                raise Violation(
+                    f"contradicted: '{answer.text}' by {who}, which has {found}; the history must agree with every "
+                    "answer"
+                )
             # A read must see all rows that were known when it began, and a write must come after them.
             known = reached[answer.after]
             earliest = known if answer.token is None else known + 1
             if not answer.is_refused and place < earliest:
-                raise Violation(f"linearizability: '{answer.text}' began after row {known} was known")
+                raise Violation(
+                    f"linearizability: '{answer.text}' began after row {known} was known, so it must be at row "
+                    f"{earliest} or later, but is at row {place}"
+                )
             reached.append(max(reached[-1], place))
 
 

@@ -50,14 +50,23 @@ class Account:
         events = [(event, euros) for event, euros, _ in journal]
         for event, euros in events:
             if event != "migrate" and (euros in self.refused or events.count((event, euros)) > 1):
-                raise Violation(f"contradicted: the {event} of {euros} has run twice, or after its refusal")
+                raise Violation(
+                    f"contradicted: a call must run at most once, and never if it was refused, but the {event} of "
+                    f"{euros} ran {events.count((event, euros))} times (refused: {euros in self.refused})"
+                )
         for answer, euros in self.answers:
             rows = answer[0]
             if euros is not None and events[rows - 1 : rows] != [("deposit", euros)]:
-                raise Violation(f"contradicted: the deposit of {euros} is not row {rows} of {journal}")
+                raise Violation(
+                    f"contradicted: the journal must agree with every answer, but the deposit of {euros} is not row "
+                    f"{rows} of {journal}"
+                )
             if rows and answer != statements.get(rows):
                 call = "a read" if euros is None else f"the deposit of {euros}"
-                raise Violation(f"model: {call} gives {answer}, and plain Python {statements.get(rows)}")
+                raise Violation(
+                    f"model: a call must behave as in plain Python, but {call} returned {answer}, not "
+                    f"{statements.get(rows)}"
+                )
 
     def awaits_timers(self, journal: Rows) -> bool:
         """Return whether a deposit in the journal has set a timer that has not run."""
@@ -77,7 +86,10 @@ def _replay(journal: Rows, schemas: Mapping[int, Schema]) -> dict[int, list[Any]
         elif event == "migrate":
             version += 1
         if code_version != version:
-            raise Violation(f"wrong code: version {code_version}, not {version}, has run row {rows}: {event} {euros}")
+            raise Violation(
+                f"wrong code: a method must run in the state's version ({version}), but version {code_version} ran row "
+                f"{rows}: {event} {euros}"
+            )
         balance += euros
         statements[rows] = [rows, version, *schemas[version].values(balance)]
     return statements
@@ -163,10 +175,16 @@ class Depositors:
         kind = getattr(error, "kind", type(error).__name__)
         stage.note(call, "->", kind)
         if is_client and not self.may_fail:
-            stage.raise_soon(Violation(f"failed call: in the manual's rollout, {call} -> {kind}: {error}"))
+            stage.raise_soon(
+                Violation(
+                    f"failed call: no client's call may fail in the manual's rollout, but {call} raised {kind}: {error}"
+                )
+            )
         elif isinstance(error, OutcomeUnknown | SessionExpired):
             stage.report.unknown += 1
         elif not isinstance(error, ClusterError) and kind not in ("UpgradePending", "MigrationFailed"):
-            stage.raise_soon(Violation(f"unexpected error: {call} -> {kind}: {error}"))
+            stage.raise_soon(
+                Violation(f"unexpected error: no fault or migration explains why {call} raised {kind}: {error}")
+            )
         elif euros is not None:
             self.accounts[key].refused.add(euros)

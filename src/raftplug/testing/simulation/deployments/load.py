@@ -170,7 +170,7 @@ class Load:
             return
         is_refusal = is_write and told in ("ValueError", "EntrySkipped")
         if not (isinstance(error, ClusterError) or is_refusal or stage.editions.explains(error)):
-            stage.raise_soon(Violation(f"unexpected error: {text}: {error}"))
+            stage.raise_soon(Violation(f"unexpected error: no fault or edition explains {text}: {error}"))
         elif is_write:  # The error promises that the write has had no effect.
             if isinstance(error, TransitionFailed):
                 stage.report.acknowledged += 1

@@ -145,7 +145,9 @@ class Migrations:
                 "a failed trial", lambda: "in a trial" in canary.problems().get("migration_failed", "")
             )
             if canary.status()["ready"]:
-                raise Violation(f"trial: {canary.id} is ready although its migrate raises")
+                raise Violation(
+                    f"trial: a node whose `migrate` fails its trial run must not be ready, but {canary.id} is"
+                )
             self._expect_service()
             self._deploy(canary, self._old)
         self._at_once(hosts, faulty)

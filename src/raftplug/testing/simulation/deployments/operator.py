@@ -70,7 +70,8 @@ class Operator:
         """Trace the state of each node, and return the error for an expectation that was not met."""
         for host in self._hosts:
             self._stage.note(host.id, host.position(), host.problems(), host.failure)
-        return Stalled(f"liveness: expected {what}")
+        states = "; ".join(f"{host.id}: {host.describe()}" for host in self._hosts)
+        return Stalled(f"liveness: expected {what} [{states}]")
 
     def _succeeds(self, future: Future) -> bool:
         return self._stage.wait(TIMEOUT_MS, future.done) and future.exception(0) is None
@@ -108,7 +109,10 @@ class Operator:
         host.failure = ""
         has_failed_trial = "in a trial" in host.problems().get("migration_failed", "")
         if has_failed_trial and not self._stage.editions[host.edition].is_failing:
-            raise Violation(f"trial: {host.id} rejects a correct migration")
+            raise Violation(
+                f"trial: a correct migration must pass its trial run, but {host.id} reports: "
+                f"{host.problems()['migration_failed']}"
+            )
         return has_failed_trial or bool(host.status()["ready"])
 
     def await_ready(self, *hosts: Host) -> None:
@@ -225,4 +229,6 @@ class Operator:
             elif future.done():
                 error = future.exception(0)
                 if isinstance(error, QueryFailed) and not self._stage.editions.explains(error):
-                    raise Violation(f"unexpected error: a read of the whole state: {error}")
+                    raise Violation(
+                        f"unexpected error: no edition explains why reading the whole state failed: {error}"
+                    )

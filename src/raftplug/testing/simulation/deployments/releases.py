@@ -96,7 +96,9 @@ class Releases:
             refusal = self._await_verdict(host)
             if refusal:
                 if terms.must_be_accepted:
-                    raise Violation(f"refused: {host.id} does not take an edit that the manual allows: {refusal}")
+                    raise Violation(
+                        f"refused: an edit that the manual allows must be accepted, but {host.id} refused it: {refusal}"
+                    )
                 self._stage.fault("refusal", host.id)
                 self._expect_write_by_quorum()
                 return False
@@ -170,7 +172,10 @@ class Releases:
     def _require_start(self, host: Host) -> None:
         """Wait until a node is ready.  The node has run its code before, so a refusal is a violation."""
         if refusal := self._await_verdict(host):
-            raise Violation(f"refused: {host.id} does not take {host.edition}, which it has run before: {refusal}")
+            raise Violation(
+                f"refused: a node must accept code that it has run before, but {host.id} refused {host.edition}: "
+                f"{refusal}"
+            )
 
     def _is_ready(self, host: Host) -> bool:
         if not host.is_witness:

@@ -46,12 +46,15 @@ def _check_notices(attributes: dict[str, Any], timers: dict[int, Any]) -> None:
             if method == "_notice":
                 names.append(arguments[0])
     if len(names) > len({*names}):
-        raise Violation(f"timers: one of {names} was set twice")
+        raise Violation(f"timers: each notice must be set only once, but the fired and pending ones are {names}")
     for name, id in attributes.items():
         if name.startswith("holder") and id in timers:
             arguments = timers[id][2]
             if arguments != (name.replace("holder", "notice"),):
-                raise Violation(f"timers: {name} has the id of {timers[id]}")
+                raise Violation(
+                    f"timers: a stored timer id must keep referring to its timer, but {name} holds {id}, which is the "
+                    f"id of {timers[id]}"
+                )
 
 
 def state_of(machine: Any, key: str | None) -> State:
@@ -91,7 +94,9 @@ def require_equal(what: str, one: State, other: State, is_same_code: bool = True
         paths = (one.keys() & other.keys()) - {"shown"}
     for path in sorted(paths):
         if one.get(path) != other.get(path):
-            raise Violation(f"{what} differ in {path}: {one.get(path)!s:.300} and {other.get(path)!s:.300}")
+            raise Violation(
+                f"{what} must be equal, but differ in {path}: {one.get(path)!s:.300} and {other.get(path)!s:.300}"
+            )
 
 
 class States:

@@ -68,7 +68,8 @@ class Twins:
         """Wait for the result of a call, which must succeed."""
         self._stage.wait(TIMEOUT_MS, future.done)
         if not future.done() or future.exception(0) is not None:
-            raise Violation(f"liveness: {host.id} does not answer: {future.done() and future.exception(0)}")
+            outcome = f"raised {future.exception(0)!r}" if future.done() else "is still pending"
+            raise Violation(f"liveness: every call must succeed within {TIMEOUT_MS} ms, but one on {host.id} {outcome}")
         self._stage.report.acknowledged += 1
         return future.result(0)
 
@@ -136,7 +137,10 @@ class Twins:
         if not self._editions[host.edition].is_failing:
             self._write(host, "other", "idle")
         elif not self._stage.poll(TIMEOUT_MS, lambda: "migration_failed" in host.problems(), pause_ms=5):
-            raise Violation(f"liveness: {host.id} does not report its failed migration")
+            raise Violation(
+                f"liveness: a failed migration must be reported within {TIMEOUT_MS} ms, but {host.id} reports only "
+                f"{host.problems()}"
+            )
 
     def _allowed_deployments(self) -> list[str]:
         """Return the deployments that can follow the current edition, repeated according to their weights."""
@@ -162,6 +166,9 @@ class Twins:
         state: State = self._result(host, host.ask(LINEARIZABLE, read))
         for (owner, name), earliest in self._earliest.items():
             if owner == key and repr(name) in state.values() and self._stage.now < earliest:
-                raise Violation(f"early timer: {name} of {key} has run on {host.id}")
+                raise Violation(
+                    f"early timer: a timer must not run before it is due, but {name} of {key} ran on {host.id} at "
+                    f"least {earliest - self._stage.now} us early"
+                )
         # A timer's first field, its due time, depends on the group's clock.
         return state | {"timers": sorted(timer[1:] for timer in state["timers"])}

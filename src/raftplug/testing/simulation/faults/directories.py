@@ -114,7 +114,9 @@ class DirectoryFaults(Kind):
         backup = RecordStorage(rows, source.id, entropy=self.random.randbytes)
         stored = backup.load(GROUP)
         if stored is None or stored.snapshot is None:
-            raise Violation(f"durability: {source.id} has lost its snapshot")
+            raise Violation(
+                f"durability: a stored snapshot must remain readable, but a copy of the disk of {source.id} has none"
+            )
         snapshot, founders = stored.snapshot, self.world.core.Configuration(tuple(self.plan.first_members))
         self.world.cluster_id = restored_cluster(GROUP, self.plan.first_members, snapshot)
         self.world.invariants.begin_anew(snapshot.term)

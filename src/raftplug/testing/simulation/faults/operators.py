@@ -134,5 +134,8 @@ class Operators(Kind):
             "witness": votes or id in joining,
         }
         if not made[action]:
-            text = f"members: {action} {id} was answered with {voters}, {outgoing}, {learners}, {joining}"
+            text = (
+                f"members: a response must reflect its change, but `{action} {id}` returned voters {voters}, outgoing "
+                f"{outgoing}, learners {learners} and joining {joining}"
+            )
             self.world.raise_soon(Violation(text))

@@ -56,7 +56,10 @@ class VolumeFaults(Kind):
     def _mount(self, node: NodeProcess, own: Older) -> None:
         """Check that the node's temporary empty disk has received no entries, and give it its original disk back."""
         if node.disk.last != (0, 0):
-            raise Violation(f"identity: {node.id} has entries on an empty disk that no quorum can have admitted")
+            raise Violation(
+                f"identity: an empty disk must get no entries until a quorum admits it, but that of {node.id} has "
+                f"reached (term, index) {node.disk.last}"
+            )
         if not self.world.quiet:
             node.kill(1 * MS)
             node.older = own
