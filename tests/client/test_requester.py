@@ -19,6 +19,7 @@ from raftplug import codec
 from raftplug._base.constants import (
     ALREADY,
     FAILED,
+    IN_LINE_TIMEOUTS,
     LIMIT,
     MALFORMED,
     NEVER,
@@ -292,11 +293,16 @@ def test_write_is_retried_with_the_same_sequence_after_an_unknown_reply() -> Non
 def test_a_call_whose_timer_was_put_off_is_looked_at_again() -> None:
     wire = Wire()
     future, target, counter = wire.proposed(seconds=5)
+    timeout = 1000 * Settings().election_timeout_ms
     wire.take(0.3)
-    wire.requester.on_reply(target, counter, REFUSED_NOT_LEADER, "b")
-    assert [target for target, *_ in wire.take()] == ["b"]  # Its patience ends later than the first attempt's would.
+    # An interim report (a negative counter) that the response is queued postpones the retry, but not the timer.
+    wire.requester.on_reply(target, -counter, REFUSED_OVERLOADED, None)
+    postponed = wire.now + IN_LINE_TIMEOUTS * timeout
+    assert wire.requester.deadline() == timeout
     assert wire.take(0.4) == []
-    assert len(wire.take(2.5)) == 1
+    assert wire.requester.deadline() == postponed
+    retries = [each for _ in range(25) for each in wire.take(0.1)]
+    assert [op for _, _, op, _ in retries] == ["propose"]
     wire.take(5)
     assert isinstance(error_of(future), OutcomeUnknown)
 
