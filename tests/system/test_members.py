@@ -12,8 +12,9 @@ from typing import Any
 
 import pytest
 
-from raftplug import Client
+from raftplug import Client, Settings
 from raftplug.errors import InvalidArgument, NotLeader, OutcomeUnknown, Unavailable
+from support.deployment import Deployment
 from support.processes import PEERS, Cluster, invoke, raftplug, refused, succeeded
 from support.processes import cluster as cluster
 from support.processes import server as server
@@ -125,18 +126,17 @@ def test_leadership_moves_to_a_named_node_at_once(three: Cluster) -> None:
 
 
 def test_whoever_prefers_not_to_lead_leaves_it_to_the_others(cluster: Cluster) -> None:
-    cluster.start("n3", bootstrap=True)  # First: whoever is alone with the other reluctant one leads at last.
-    cluster.start("n1", "n2", bootstrap=True, RAFTPLUG_LEAD_RELUCTANCE="3")
-    for _ in range(3):  # By chance alone it would not be n3 each time.
-        assert cluster.leader() == "n3"
-        # A leader sends entries before it has written them.  If n3 were killed in between, its log would be shorter
-        # than the others', and it could not be elected.  So n3 stops last, and gracefully.
-        cluster.kill("n1", "n2")
-        assert cluster.nodes.pop("n3").end(signal.SIGTERM) == 0
-        cluster.start("n3")
-        cluster.start("n1", "n2", RAFTPLUG_LEAD_RELUCTANCE="3")
-    cluster.kill("n3")
-    assert cluster.leader() in ("n1", "n2"), "they lead where nobody else can"
+    reluctant = Settings(lead_reluctance=10)
+    timeout_s = reluctant.election_timeout_ms / 1000
+    with Deployment(cluster.directory) as site:  # On virtual time, so that the order of the timers is certain.
+        site.start("n1", "n2", settings=reluctant)
+        site.sleep(5 * timeout_s)  # They are a quorum, and without the setting would elect a leader within 2 timeouts.
+        assert [site.nodes[id].status()["term"] for id in ("n1", "n2")] == [0, 0]
+        site.start("n3")
+        assert site.until(lambda: site.nodes["n1"].leader) == "n3"
+        site.client().propose("x")
+        site.kill("n3")
+        site.until(lambda: site.nodes["n1"].leader in ("n1", "n2"))  # They do lead if no other node can.
 
 
 def test_a_node_that_was_down_when_it_was_removed_disturbs_nobody_and_stops(three: Cluster) -> None:
