@@ -54,6 +54,15 @@ def test_the_length_limit_applies_to_each_line_with_any_line_ending(end, encodin
     assert stream.tell() < 300
 
 
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16"])
+@pytest.mark.parametrize("end", ["\n", "\r\n", "\r"])
+def test_lines_rejects_a_line_one_byte_over_the_limit_at_any_offset(end, encoding):
+    for first in ("", "a", "ab", "abc", "abcd"):  # Shifts the long line against the pieces in which the input is read.
+        stream = io.BytesIO(end.join([first, "12345", "last"]).encode(encoding))
+        with pytest.raises(InvalidArgument, match="input, line 2: longer than 4 bytes"):
+            list(reading.lines(stream, "input", max_line_bytes=4))
+
+
 @pytest.mark.parametrize(
     ("read", "valid", "invalid"),
     [

@@ -117,3 +117,11 @@ def test_an_invalid_file_in_utf_8_is_not_blamed_on_its_encoding(command, tmp_pat
 def test_a_large_gzipped_dump_is_refused_for_that(tmp_path):
     (tmp_path / "FILE").write_bytes(gzip.compress(bytes(1 << 20), compresslevel=0))
     assert "gzip" in error_of("kv", "load", "FILE", "--redis", REFUSED_URL)
+
+
+@pytest.mark.parametrize("end", ["\n", "\r\n", "\r"])
+def test_kv_load_rejects_an_overlong_line_with_any_line_ending(end, tmp_path, monkeypatch):
+    monkeypatch.setattr("raftplug_kv.transfer._LINE_BYTES", 100)
+    lines = ['{"format": "raftplug-kv", "version": 1}', "x" * 101, "{}"]
+    (tmp_path / "FILE").write_bytes(end.join(lines).encode())
+    assert "line 2: longer than 100 bytes" in error_of("kv", "load", "FILE", "--redis", REFUSED_URL)
