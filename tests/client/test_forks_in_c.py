@@ -142,7 +142,9 @@ keep_busy()
 """
 
 
-@pytest.mark.skipif(not shutil.which("uwsgi"), reason="no uWSGI here")
+@pytest.mark.slow
+@pytest.mark.every_commit
+@pytest.mark.skipif(not shutil.which("uwsgi"), reason="uwsgi is not installed")
 @pytest.mark.parametrize("options", [[], ["--master", "--threads", "2"]])
 def test_the_workers_of_uwsgi_start_while_a_client_is_busy(valkey_server, tmp_path, options):
     url, application = valkey_server.url, tmp_path / "application.py"
