@@ -16,7 +16,7 @@ from unittest import mock
 import pytest
 
 import raftplug
-from raftplug import Settings, StateMachine
+from raftplug import Settings, StateMachine, codec
 from raftplug._base.constants import SESSION_TRANSITION
 from raftplug._machine.failures import may_be_poison
 from raftplug._util.foreign import described
@@ -290,8 +290,12 @@ class Meter(raftplug.Replicated):
         os.stat(file)
 
 
-def test_a_write_that_only_a_checkpoint_shows_as_executed_is_not_skipped(tmp_path):
-    """The leader's checkpoint outlives its record.  A reload after a second poison write discards that checkpoint."""
+@pytest.fixture
+def checkpointed(tmp_path):
+    """A group whose killed leader has acknowledged a write that only its checkpoint, and not its record, still shows.
+
+    Yield the group, the leader's id, and the file without which that write now fails on every member.
+    """
     (file := tmp_path / "needed").touch()
     with Deployment(tmp_path, {"a": partial(raftplug.keyed, Meter)}, settings=ON) as site:
         meter = raftplug.objects(Meter, site.start().client())["gas"]
@@ -313,16 +317,68 @@ def test_a_write_that_only_a_checkpoint_shows_as_executed_is_not_skipped(tmp_pat
         site.hub.drop = drop
         (tmp_path / author / "outcomes").write_bytes(b"")
         site.until(lambda: all("entry_held" in site.codes(id) for id in site.nodes))
-        site.client().propose_async({"key": "gas", "call": ["add", 1000, str(file)]}, timeout=TIMEOUT_S)
-        site.sleep(3)
-        with mock.patch.object(Skips, "receive"):  # Or the author would ask for KEEP in time.
-            site.start(author)
-            site.sleep(1)
-        site.sleep(5)
-        assert "record of outcomes is incomplete" in described(site.nodes[author].failure or Exception())
-        file.touch()
-        site.restart(author)
-        assert meter.add(0, str(file)) == 1101
+        yield site, author, file
+
+
+def total_once_the_cause_is_gone(site, file):
+    site.sleep(10)
+    file.touch()
+    site.stop()
+    return raftplug.objects(Meter, site.start().client(), timeout=TIMEOUT_S)["gas"].add(0, str(file))
+
+
+def test_a_write_that_only_a_checkpoint_shows_as_executed_is_not_skipped(checkpointed):
+    """A reload after a second poison write discards the checkpoint."""
+    site, author, file = checkpointed
+    site.client().propose_async({"key": "gas", "call": ["add", 1000, str(file)]}, timeout=TIMEOUT_S)
+    site.sleep(3)
+    with mock.patch.object(Skips, "receive"):  # Or the author would ask for KEEP before it reloads.
+        site.start(author)
+        site.sleep(1)
+    assert total_once_the_cause_is_gone(site, file) == 1101
+
+
+@pytest.mark.parametrize("settings", [ON, OFF], ids=["on", "off at first"])
+def test_a_write_is_not_skipped_if_the_checkpoint_that_shows_it_is_corrupted(checkpointed, settings):
+    site, author, file = checkpointed
+    site.cut.add(author)
+    site.start(author, settings=settings)
+    site.sleep(1)
+    site.kill(author)
+    site.cut.clear()
+    (rows,) = (site.root / author).rglob("raftplug-objects.db")
+    for each in rows.parent.glob("*.db*"):
+        each.write_bytes(b"x" * 100 + each.read_bytes()[100:])
+    site.start(author)
+    assert total_once_the_cause_is_gone(site, file) == 101
+
+
+@pytest.mark.parametrize("settings", [ON, OFF], ids=["on", "off at first"])
+def test_a_write_is_not_skipped_if_the_snapshot_that_shows_it_is_corrupted(site, settings):
+    author = site.leader()
+    site.failures[author] = 0
+    future = site.nodes[author].propose(BAD)
+    future.add_done_callback(lambda _: site.cut.add(author))
+    assert future.result(TIMEOUT_S) == 2
+    driver = site.nodes[author]._runtime.loop.drivers["a"]
+    driver.compaction.want(driver.applied)
+    site.sleep(3)
+    site.kill(author)
+    site.lose_outcomes(author)
+    site.failures[author] = ALWAYS
+    site.start(author, settings=settings)
+    site.sleep(1)
+    site.kill(author)
+
+    state = codec.encode(["first", BAD])
+    (file,) = (each for each in (site.root / author).iterdir() if each.is_file() and state in each.read_bytes())
+    file.write_bytes(file.read_bytes().replace(state, state.upper()))
+    site.cut.clear()
+    site.start(author)
+    site.sleep(10)
+    site.failures = dict.fromkeys(IDS, 0)
+    site.stop()
+    assert site.start().states() == [["first", BAD]] * 3
 
 
 def test_a_write_is_not_skipped_after_its_only_executor_was_replaced(site):

@@ -91,6 +91,8 @@ class Marker:
         if not record.is_complete:
             # The replica has just failed at the entry, but it may have executed and acknowledged it before a crash.
             return "this node's record of outcomes is incomplete, as after a power failure"
+        if self._context.damage.is_rebuilding():
+            return "this replica is rebuilding a corrupt state, which may have included the write"
         if any((verdict, entry) == (KEEP, index) for _, verdict, entry in decisions_in(log, index, log.last_index)):
             return "another member has executed the entry"
         if sum(skipped >= index - _WINDOW_ENTRIES for skipped in record.skipped) >= _MAX_SKIPS:

@@ -39,6 +39,22 @@ MUTANTS = (
         tests=(_TESTS + "a_write_that_only_a_checkpoint_shows_as_executed_is_not_skipped",),
     ),
     Mutant(
+        "auto_skip trusts a record after the loss of a snapshot",
+        "replica/apply/replay.py",
+        "Replay.__init__",
+        "self._auto_skip and",
+        "False and",
+        tests=(_TESTS + "a_write_is_not_skipped_if_the_snapshot_that_shows_it_is_corrupted",),
+    ),
+    Mutant(
+        "auto_skip marks an entry while it rebuilds a corrupt state",
+        _AUTO_SKIP,
+        "Marker._obstacle",
+        "self._context.damage.is_rebuilding()",
+        "False",
+        tests=(_TESTS + "a_write_is_not_skipped_if_the_checkpoint_that_shows_it_is_corrupted",),
+    ),
+    Mutant(
         "auto_skip skips a sealed entry",
         _AUTO_SKIP,
         "SkipGuard.is_sealed",

@@ -86,6 +86,9 @@ class Replay:
         record = (outcomes or context.core.Outcomes(OutcomeFile(), None)).of(context.group)
         repairs_to, repair_term = stored.repair or (0, 0)
         tie_to_log(record, log, repairs_to)
+        self._auto_skip = bool(context.settings.auto_skip)
+        if self._auto_skip and repairs_to > record.last:
+            record.is_complete = False  # Only a lost snapshot may have shown these entries as applied: see `catch_up`.
         self.record = record
         self.until = record.last
         self._group = context.group
@@ -94,7 +97,6 @@ class Replay:
         self._replica_status = context.replica_status
         self._applier = applier
         self._accepts = bool(context.settings.accept_changed_outcomes)
-        self._auto_skip = bool(context.settings.auto_skip)
         self._resume_at = raft.now + 1000 * _ALONE_TIMEOUTS * context.settings.election_timeout_ms
 
         # `_committed` is the index up to which the log is known to be committed.  Recorded entries were committed, but
@@ -150,18 +152,17 @@ class Replay:
         `applied` is the index of the last applied entry.  `_served` and `_served_term` are upper bounds on the index
         and the term of any state that this replica served before the replay.
         """
-        # A checkpoint may include entries that the record has lost.  `auto_skip` reloads the older snapshot, and would
-        # then take them for new entries.  So the record is incomplete until a later entry has been added to it.
-        is_ahead_of_record = self._auto_skip and applied > max(self.record.last, self._raft.snapshot_index)
-        if is_ahead_of_record and self.record.is_complete:
-            self.record.is_complete = False
-            self.record.save()
+        if self._auto_skip and applied > self.record.last:
+            # A snapshot or checkpoint may include entries that the record has lost, and may later be lost itself.  The
+            # record must show those entries as applied, or `auto_skip` could take one for a new entry, and mark it.
+            chain = max(0, self._raft.log.checksum_at(applied))
+            self.record.append(applied, applied, chain, array("I"), self.record.claim)
         has_reached = max(applied, self._applier.on_disk) >= self._served
         # The state may never reach `_served`, because a new leader may replace uncommitted entries at the log's end.
         # So applying an entry of a later term is also enough: it comes after all the old entries that were committed.
         if has_reached or self._raft.log.term_at(applied) > self._served_term:
             self._replica_status.change(Status.REPLAYING, False)
-            if not self.record.is_complete and self._applier.on_disk <= applied and not is_ahead_of_record:
+            if not self.record.is_complete and self._applier.on_disk <= applied:
                 self.record.is_complete = True
                 self.record.save()
 
@@ -180,7 +181,7 @@ class Replay:
         """Start replaying as after a restart, because the state at `applied` was replaced with an earlier state."""
         self.until = self.record.last
         self._served = max(self._served, self.until, applied)
-        self._served_term = self._raft.log.last_term
+        self._served_term = max(self._served_term, self._raft.log.last_term)
         self._replica_status.change(Status.REPLAYING, True)
 
     def needs_leader(self) -> bool:
