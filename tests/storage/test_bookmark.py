@@ -1,4 +1,4 @@
-"""Tests for the bookmark, which lets startup after a graceful shutdown skip a large journal's older files."""
+"""Tests for the bookmark: after a graceful shutdown, startup skips a large journal's older files if none changed."""
 
 import os
 import random

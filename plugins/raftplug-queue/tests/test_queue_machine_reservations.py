@@ -61,7 +61,7 @@ def test_without_fair_the_oldest_job_of_all_tubes_comes_first(queue):
     assert queue.reserve(1, "ab", count=3) == [1, 2, 3]
 
 
-def test_job_delays_start_now_and_until_reports_wall_clock_time(queue):
+def test_delay_counts_from_put_or_release_and_the_until_field_is_wall_clock_time(queue):
     queue.put(delay=2 * S)
     assert (queue.job(), queue.job("until")) == ("delayed", 7002 * S)
     queue.elapse(2)

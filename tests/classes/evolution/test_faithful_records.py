@@ -1,4 +1,4 @@
-"""Stored records compare like ordinary objects, share no mutable default, and keep their values when migrated."""
+"""Stored records compare as usual, share no mutable default, and show their true values to `migrate` and exports."""
 
 import sys
 import types

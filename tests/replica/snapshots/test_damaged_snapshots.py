@@ -145,7 +145,7 @@ class WithOwnSnapshot(Counter):
 
 
 @cases("piece", [HEADER, LAST])
-def test_node_starting_with_a_damaged_snapshot_gets_the_leaders_state_not_get_snapshots(world, piece):
+def test_node_with_a_damaged_snapshot_ignores_get_snapshot_and_loads_the_leaders_state(world, piece):
     world.flip(piece)
     with pytest.raises(Corrupt):
         world.restart(world.one, settings=Settings(repair_log=0))
