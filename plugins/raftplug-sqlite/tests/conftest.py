@@ -1,4 +1,4 @@
-"""Three nodes in this process, and connections to them."""
+"""Shared fixtures: three in-process nodes that run the "sqlite" machine, and DB-API connections to them."""
 
 from contextlib import ExitStack, closing
 
@@ -16,7 +16,7 @@ def three():
 
 @pytest.fixture
 def open_one(three):
-    """Opens connections.  On every replica, the table `t(a unique)` has the row 1."""
+    """Yield a function that opens a connection.  On every replica, the table `t(a unique)` starts with the row 1."""
     with ExitStack() as stack:
 
         def open_one(**options):

@@ -1,4 +1,4 @@
-"""Random SQL through the driver, rqlite's API and the session of `raftplug sql`, and on a local SQLite.
+"""Runs random SQL through the driver, the rqlite API and `raftplug sql`, and compares the results with a local SQLite.
 
 python plugins/raftplug-sqlite/tests/front_ends_oracle.py [SEEDS]
 """
@@ -40,12 +40,12 @@ FAMILY = [
 
 
 def plain(value):
-    """As all front ends can show it."""
+    """Replace a blob, which each front end represents differently, with a placeholder."""
     return "blob" if isinstance(value, bytes | list | dict) else value
 
 
 def driver(client, port):
-    """Each front end gives a function from statements, on a new connection, to the rows or error of each."""
+    """Each front end returns a function that runs statements on a new connection and gives their rows or errors."""
 
     def run(statements):
         with closing(raftplug_sqlite.connect(client, autocommit=True, foreign_keys=True)) as db:
@@ -91,7 +91,7 @@ def inlined(sql, parameters):
 
 
 def local(db, statements, is_default):
-    """`is_default`: whether foreign keys are only on by the front end's default."""
+    """Run statements on local SQLite.  `is_default`: whether foreign keys are on only by the front end's default."""
     db.execute("pragma foreign_keys=on; create temp table if not exists none(a); delete from none where 0")
     db.set_last_insert_rowid(0)
     for sql, parameters in statements:
@@ -113,7 +113,7 @@ def local(db, statements, is_default):
 
 
 def scripts(chance, length, is_virtual):
-    """Lists of statements, each with whether it is beyond a limit."""
+    """Yield pairs of a list of statements and whether it exceeds a limit."""
 
     def bare(*texts):
         return [[sql, []] for sql in texts]

@@ -1,6 +1,7 @@
 """pyrqlite's tests against a node: `python pyrqlite_suite.py CHECKOUT [PYTEST OPTIONS]`.
 
-CHECKOUT is pyrqlite's repository; its package has no tests.  They start `rqlited` for each database, and get a node.
+CHECKOUT is a clone of pyrqlite's repository, since its package has no tests.  The tests start `rqlited` for each
+database; a stand-in for that program starts a raftplug node instead.
 """
 
 import os

@@ -1,8 +1,8 @@
-"""A disk that really fills, and the upgrade steps of docs/sqlite.md with two versions of SQLite.
+"""Tests a disk that really fills up, and the upgrade steps of docs/sqlite.md with two versions of SQLite.
 
 python plugins/raftplug-sqlite/tests/sql_operations.py
 
-Needs `unshare`, for a tmpfs in a mount namespace of its own, and pip, which fetches the earlier apsw.
+Needs `unshare`, to mount a tmpfs in a private mount namespace, and pip, to fetch the earlier apsw.
 """
 
 import os

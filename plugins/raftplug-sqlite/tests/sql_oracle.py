@@ -1,4 +1,4 @@
-"""Random SQL on three machines with different batch cuts, restarts and snapshots, and on a local SQLite.
+"""Compares a local SQLite with three machines that run random SQL with different batches, restarts and snapshots.
 
 python plugins/raftplug-sqlite/tests/sql_oracle.py [SEEDS]
 
@@ -26,7 +26,7 @@ def execute(*statements, steps=10**6, **fields):
 
 
 def history(chance, length, kind_of_seed):
-    """Transitions, and the rows or error text of a local SQLite for each statement; None where it cannot know."""
+    """Return transitions, each with a local SQLite's rows or error text per statement, or None if unpredictable."""
     log, is_first, is_virtual = [], kind_of_seed == 0, kind_of_seed > 1
     schema = SCHEMA if is_first else SCHEMA + SECOND_SCHEMA + VIRTUAL * is_virtual
 
@@ -74,10 +74,10 @@ def history(chance, length, kind_of_seed):
                 log.append((execute([sql, rows[0]], more=rows[1:]), call([[sql, row] for row in rows])[-1:]))
             elif kind < 0.76 and not is_first:
                 log.append((execute("vacuum"), [local("vacuum into ''")]))
-            elif kind < 0.8 and is_virtual:  # Near the limit of steps, with the statements of FTS5's own.
+            elif kind < 0.8 and is_virtual:  # Near the step limit, including FTS5's internal statements.
                 sql = "select count(*) from f('saw OR child') where length(body)"
                 log.append((execute(sql, steps=chance.randrange(1, 3000)), None))
-            elif kind < 0.85:  # On either side of the limit of steps.
+            elif kind < 0.85:  # On either side of the step limit.
                 sql = COUNT.format("?") + "insert into noise(at) select max(n) from r returning *"
                 log.append((execute([sql, [chance.randrange(100, 400)]], steps=4000), None))
             elif kind < 0.93:

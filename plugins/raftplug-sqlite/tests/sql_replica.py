@@ -1,4 +1,8 @@
-"""The machine by itself, and fixtures that make one for the first and the newest revision."""
+"""Test helpers that drive the SQLite machine directly, without a node.
+
+The fixtures `make` and `db` run a test at both the first and the newest machine revision; `newest` uses only the
+latter.  `limit` overrides a constant of the plugin.
+"""
 
 import contextlib
 import tempfile
@@ -16,7 +20,7 @@ NUMBERS = "with r(n) as (select 1 union all select n + 1 from r limit 3000)"
 
 
 class Replica:
-    """A machine whose table `t(a unique)` has the row 1."""
+    """A machine whose table `t(a unique)` has the row 1.  Calling the object executes statements as one log entry."""
 
     def __init__(self, directory, version, **options):
         self.directory = Path(tempfile.mkdtemp(dir=directory))

@@ -29,12 +29,12 @@ _WORDS = ["saw", "nail", "plank", "glue", "é"]
 
 
 def tables(is_virtual):
-    """Those to compare.  In SQLite, the commit of a full-text index sets changes(), which `log` records."""
+    """Return the tables to compare.  Committing a full-text index sets changes(), so `log` is then left out."""
     return ["a", "b", "c", "e"] + ["log"] * (not is_virtual)
 
 
 def statement(chance):
-    """One that follows the same rules in both revisions."""
+    """Return a random statement that behaves the same in both machine revisions."""
     x, y = chance.randrange(30), chance.randrange(30)
     conflict = chance.choice(["abort", "fail", "rollback", *["ignore", "replace"] * 5])
     common = [
@@ -61,7 +61,7 @@ def statement(chance):
 
 
 def second_statement(chance, is_virtual):
-    """One for `SECOND_SCHEMA`, or `VIRTUAL`."""
+    """Return a random statement for `SECOND_SCHEMA` or `VIRTUAL`."""
     x, y, day = chance.randrange(30), chance.randrange(30), f"2024-02-{chance.randrange(1, 30):02} 05:06:07"
     function = chance.choice(["date(", "time(", "datetime(", "julianday(", "unixepoch(", "strftime('%w %H', "])
     modifier = chance.choice(
@@ -69,7 +69,7 @@ def second_statement(chance, is_virtual):
     )
     usual = [
         ["insert into e(at, n) values(?, ?), (?, ?)", [day, x, day, y]],
-        ["insert into e(at, n) values('now', ?)", [x]],  # Not in an index.
+        ["insert into e(at, n) values('now', ?)", [x]],  # 'now' is not allowed in an index.
         ["update e set n = n + changes() where n = ?", [x]],
         ["delete from e where julianday(at, '-1 day') < julianday(?, ?)", [day, f"-{x} days"]],
         ["insert into log select 'top', changes(), last_insert_rowid()", []],

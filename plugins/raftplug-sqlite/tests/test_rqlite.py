@@ -1,4 +1,7 @@
-"""rqlite's HTTP API, on nodes in this process and on `raftplug dev`."""
+"""Tests for the rqlite HTTP API, on in-process nodes and on `raftplug dev`.
+
+The `port` fixture is the port of a follower in a shared three-node cluster, which has the empty table `t(id, v, b)`.
+"""
 
 import base64
 import gzip
@@ -86,7 +89,7 @@ def insert(id):
     return f"insert into t(id) values({id})"
 
 
-def test_results_have_rqlites_forms(port):
+def test_execute_query_and_request_return_results_in_the_format_of_rqlite(port):
     writes = [["insert into t values(?, ?, ?)", True, "é", [0, 255]], ["insert into t(v) values(:v)", {"v": "x'00'"}]]
     assert results(port, "execute", writes) == [{"last_insert_id": id, "rows_affected": 1} for id in (1, 2)]
     head = {"columns": ["id", "v", "b"], "types": ["integer", "text", "blob"]}
@@ -106,7 +109,7 @@ def test_results_have_rqlites_forms(port):
         assert ids(port, f"&level={level}") == [1, 2, 3, 4]
 
 
-def test_only_a_transaction_is_all_or_nothing(port):
+def test_execute_is_atomic_only_with_the_transaction_option_or_begin(port):
     writes = [insert(1), insert(1), insert(2)]
     assert ["error" in each for each in results(port, "execute?transaction", writes)] == [False, True]
     assert ["error" in each for each in results(port, "execute", ["begin", *writes, "commit"])] == [False, False, True]
@@ -117,7 +120,7 @@ def test_only_a_transaction_is_all_or_nothing(port):
     assert [each["values"] for each in results(port, "query?transaction", ["select sum(id) from t"] * 2)] == [[[3]]] * 2
 
 
-def test_a_query_never_writes(port):
+def test_query_route_never_executes_a_write(port):
     for sql in (insert(1), f"with x as (select 1) {insert(1)}", f"select 1; {insert(1)}"):
         for item in (sql, [sql, {}]):
             for options in ("", "transaction", "level=strong"):
@@ -127,14 +130,14 @@ def test_a_query_never_writes(port):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("options", ["", "pretty&timings", "associative"])
-def test_a_large_answer_is_complete(port, options):
+def test_query_route_returns_every_row_of_a_large_result(port, options):
     _, large, failed, again = results(port, f"query?{options}", ["select 1", MANY, "oops", MANY])
     rows = large.get("values") or [list(row.values()) for row in large["rows"]]
     assert rows == [[n, "0" * 1000] for n in range(1, 2001)] and again == large and "syntax" in failed["error"]
 
 
 @pytest.mark.slow
-def test_a_write_succeeds_although_its_index_is_unavailable(port, monkeypatch):
+def test_write_with_raft_index_succeeds_even_if_the_index_is_unavailable(port, monkeypatch):
     async def stopped(*_):
         raise Unavailable("the node has stopped")
 
@@ -143,7 +146,7 @@ def test_a_write_succeeds_although_its_index_is_unavailable(port, monkeypatch):
 
 
 @pytest.mark.slow
-def test_a_write_whose_errors_are_too_large_to_deliver_is_not_reported_as_refused(port):
+def test_executed_write_whose_errors_exceed_the_result_limit_gets_status_504(port):
     """9,000 messages of 1,000 characters exceed the 8 MiB of a result."""
     results(
         port, "execute", [f"create trigger refuse before delete on t begin select raise(abort, '{'x' * 1000}'); end"]
@@ -154,7 +157,7 @@ def test_a_write_whose_errors_are_too_large_to_deliver_is_not_reported_as_refuse
 
 
 @pytest.mark.slow
-def test_queued_writes_are_executed_in_the_order_of_their_numbers(port):
+def test_queued_writes_execute_in_sequence_number_order(port):
     def put(n):
         return request(port, "/db/execute?queue", [["insert into t(b) values(?)", n]])[1]["sequence_number"], [n]
 
@@ -164,7 +167,7 @@ def test_queued_writes_are_executed_in_the_order_of_their_numbers(port):
     assert results(port, "query", ["select b from t"])[0]["values"] == expected
 
 
-def test_an_invalid_request_executes_nothing(port):
+def test_invalid_request_gets_status_4xx_and_executes_no_statement(port):
     for bad in (5, [], ["?", [256]], ["?", 1, {}], ["?", "\ud800"], ["?", 10**400]):
         status, text = request(port, "/db/execute", [insert(1), bad])
         assert status == 400 and b"statement 2" in text
@@ -186,7 +189,7 @@ def test_load_logs_a_warning_about_a_default_that_uses_the_time_zone(port, caplo
     results(port, "execute", ["drop table outbox"])
 
 
-def test_any_json_gives_sql_values_or_one_error():
+def test_parse_returns_sql_values_or_raises_invalid_argument_for_random_json():
     chance, accepted = random.Random(1), 0
     atoms = ["select ?", "'", None, True, 2**64, 1.5, [], [1], [[1]], ["a"], {}, {"a": [2]}, {"a": {}}]
     for _ in range(2000):
@@ -200,7 +203,7 @@ def test_any_json_gives_sql_values_or_one_error():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("options", ["", "fmt=delete&vacuum&compress", "fmt=sql&tables=t&noleader"])
-def test_a_backup_loads_on_all_nodes(nodes, port, options):
+def test_backup_in_each_format_can_be_loaded_and_reaches_all_nodes(nodes, port, options):
     results(port, "execute", [insert(7)])
     assert ids(port) == [7]
     backup = request(port, f"/db/backup?{options}")[1]
@@ -210,7 +213,7 @@ def test_a_backup_loads_on_all_nodes(nodes, port, options):
     assert [ids(each) for each in nodes] == [[7]] * 3
 
 
-def test_pyrqlite_works_unchanged(port):
+def test_pyrqlite_client_works_unmodified(port):
     with closing(dbapi2.connect(host="127.0.0.1", port=port)) as db:
         db.cursor().executemany("insert into t(v, b) values(?, ?)", [("it's; é", b"\0\xff"), (None, None)])
         assert db.execute("insert into t(v) values(:v)", {"v": "c"}).lastrowid == 3
@@ -228,7 +231,7 @@ def test_pyrqlite_works_unchanged(port):
 
 
 @pytest.mark.slow
-def test_a_cluster_is_listed_shrinks_and_loses_its_quorum(tmp_path):
+def test_cluster_routes_list_and_remove_nodes_and_only_level_none_reads_without_quorum(tmp_path):
     with served(tmp_path, 3) as nodes:
         first, second, _ = nodes
         expected = {node.id: f"http://127.0.0.1:{port}" for port, node in nodes.items()}
@@ -254,7 +257,7 @@ def test_a_cluster_is_listed_shrinks_and_loses_its_quorum(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.skipif(shutil.which("openssl") is None, reason="openssl is not installed")
-def test_tokens_are_passwords_with_rights_over_tls(tmp_path):
+def test_token_rights_apply_to_bearer_and_basic_auth_over_tls(tmp_path):
     command = (
         "openssl req -x509 -newkey ed25519 -nodes -subj /CN=t -addext subjectAltName=IP:127.0.0.1 -keyout k -out c"
     )
@@ -274,7 +277,7 @@ def test_tokens_are_passwords_with_rights_over_tls(tmp_path):
 @pytest.mark.process
 @pytest.mark.server
 @pytest.mark.skipif(shutil.which("curl") is None, reason="curl is not installed")
-def test_the_examples_run_as_printed(tmp_path):
+def test_rqlite_and_sql_command_examples_print_the_documented_output(tmp_path):
     (port,), docs = free_ports(1), Path(__file__).parents[3] / "docs"
     text = (docs / "rqlite.md").read_text().replace("4001", str(port)) + section("sqlite.md", "The sql command")
     with dev(*re.search(r"(?m)^raftplug dev (.*)", text)[1].split()) as cluster:
@@ -299,7 +302,7 @@ def test_the_examples_run_as_printed(tmp_path):
         ("text", "2024-01-02", "2024-01-02"),
     ],
 )
-def test_a_value_has_the_form_of_its_declared_type(port, kind, stored, shown):
+def test_query_converts_dates_and_booleans_by_declared_type_unless_verbatim(port, kind, stored, shown):
     results(port, "execute", ["drop table t", f"create table t(v {kind})", ["insert into t values(?)", stored]])
     for option, value in (("", shown), ("?verbatim", stored)):
         assert json.dumps(results(port, f"query{option}", ["select v from t"])[0]["values"]) == json.dumps([[value]])
@@ -327,7 +330,7 @@ FAMILY = [
         ("drop_cascades=true", {"children": 0}),
     ],
 )
-def test_each_option_restores_one_behaviour_of_release_0_2(tmp_path, option, earlier):
+def test_each_compatibility_option_restores_one_behavior_of_release_0_2(tmp_path, option, earlier):
     default = {"d": "2024-05-06T00:00:00Z", "t": "1970-01-01T00:00:00Z", "b": True, "x": "AP8=", "children": 1}
     row = [
         "create table v(d date, t timestamp, b boolean, x)",

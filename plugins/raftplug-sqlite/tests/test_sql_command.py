@@ -1,4 +1,7 @@
-"""`raftplug sql`, with the interpreter's sqlite3 as the other side of loads and dumps."""
+"""Tests for `raftplug sql`.  The standard `sqlite3` module creates the files to load and checks the dumps.
+
+The `sql` fixture runs the command against a database that starts empty.
+"""
 
 import gzip
 import json
@@ -50,7 +53,7 @@ def content(db):
 
 
 @pytest.mark.slow
-def test_results_are_tables_or_json(sql):
+def test_sql_command_prints_results_as_a_table_or_as_json(sql):
     assert sql("create table t(a, b); insert into t values(10, char(27)), (null, x'ff')") == "2 rows changed\n"
     assert sql("select * from t").splitlines() == ["a     b", "----  -----", "  10  \\x1b", "NULL  x'ff'"]
     found = json.loads(sql("--json", input="select b, b from t where a is null"))
@@ -59,7 +62,7 @@ def test_results_are_tables_or_json(sql):
     assert [row[0] for row in json.loads(sql("--json", many))["rows"]] == list(range(1, 2001))
 
 
-def test_a_file_stops_at_its_first_error_and_its_open_transaction_is_undone(sql):
+def test_script_stops_at_its_first_error_and_its_open_transaction_is_rolled_back(sql):
     Path("a.sql").write_text("create table a(x);\nbegin; create table b(x);\nnonsense;\ncommit;")
     assert "line 3: " in sql("-f", "a.sql", fails=True)
     assert "rolled back" in sql("begin; create table c(x)", fails=True)
@@ -67,7 +70,7 @@ def test_a_file_stops_at_its_first_error_and_its_open_transaction_is_undone(sql)
     assert sql(".tables") == "a\nd\n"
 
 
-def test_the_shell_goes_on_after_errors(sql, three, monkeypatch, capsys):
+def test_interactive_shell_continues_after_errors(sql, three, monkeypatch, capsys):
     lines = iter(
         ["create table", "t(a);", "oops;", ".nope", "begin;", "drop table t;", "rollback;", ".schema", ".quit"]
     )
@@ -81,7 +84,7 @@ def test_the_shell_goes_on_after_errors(sql, three, monkeypatch, capsys):
 
 
 @pytest.mark.slow
-def test_every_format_keeps_every_value(sql):
+def test_dump_and_load_preserve_schema_and_values_in_every_format(sql):
     with closing(sqlite3.connect("live.db", isolation_level=None)) as db:
         db.executescript("pragma journal_mode=wal;" + SCHEMA)
         db.executemany('insert into [p "q](v) values(?)', [[value] for value in VALUES])
@@ -104,12 +107,12 @@ def test_every_format_keeps_every_value(sql):
 
 
 @pytest.mark.slow
-def test_a_group_of_another_machine_is_named():
+def test_sql_command_suggests_the_group_option_if_the_machine_is_not_sqlite():
     with ThreeNodes("kv") as other:
         assert "give --group" in CliRunner().invoke(main, ["sql", "--redis", other.url, "select 1"]).output
 
 
-def test_a_dump_by_sqlite3_loads(sql):
+def test_load_accepts_the_output_of_sqlite3_iterdump(sql):
     with closing(sqlite3.connect(":memory:")) as db:
         db.executescript(SCHEMA + "analyze;")
         sql("load", "-", input="\n".join(db.iterdump()))
@@ -117,7 +120,7 @@ def test_a_dump_by_sqlite3_loads(sql):
 
 
 @pytest.mark.slow
-def test_a_load_is_all_or_nothing(sql):
+def test_failed_load_leaves_the_database_unchanged(sql):
     sql("create table kept(a)")
     sql("dump", "whole.db")
     good = b"drop table kept; create table t(a primary key);\n"
@@ -136,7 +139,7 @@ def test_a_load_is_all_or_nothing(sql):
 
 
 @pytest.mark.slow
-def test_what_can_be_stored_is_dumped_and_loaded_again(sql):
+def test_sql_dump_round_trips_invalid_text_large_blobs_virtual_tables_and_pragmas(sql):
     sql(
         "create table t(v); insert into t values(cast(x'61ff' as text)), (randomblob(2000000))",
         "create virtual table f using fts5(v); insert into f(rowid, v) values(7, 'a saw')",
@@ -159,7 +162,7 @@ def test_what_can_be_stored_is_dumped_and_loaded_again(sql):
 
 
 @pytest.mark.slow
-def test_a_leftover_sqlite_sequence_is_no_obstacle(sql):
+def test_load_accepts_a_script_that_writes_to_a_nonexistent_sqlite_sequence(sql):
     Path("old.sql").write_text(
         "BEGIN; DELETE FROM sqlite_sequence; INSERT INTO sqlite_sequence VALUES('a', 3); COMMIT;"
     )
@@ -168,7 +171,7 @@ def test_a_leftover_sqlite_sequence_is_no_obstacle(sql):
 
 
 @pytest.mark.slow
-def test_a_loaded_script_switches_foreign_keys_off_for_a_rebuild(sql):
+def test_load_honors_pragma_foreign_keys_off_so_drop_table_does_not_cascade(sql):
     Path("up.sql").write_text(
         "pragma foreign_keys=on; create table p(id primary key); create table c(p references p on delete cascade);"
         "insert into p values(1); insert into c values(1); pragma foreign_keys=off; begin; drop table p; commit;"
@@ -178,7 +181,7 @@ def test_a_loaded_script_switches_foreign_keys_off_for_a_rebuild(sql):
 
 
 @pytest.mark.slow
-def test_a_transaction_is_listed_and_killed(sql, three):
+def test_transactions_command_lists_an_open_transaction_and_kill_rolls_it_back(sql, three):
     database = Database(three.client)
     database.begin()
     (row,) = json.loads(sql("--json", "transactions"))["result"]
@@ -191,7 +194,7 @@ def test_a_transaction_is_listed_and_killed(sql, three):
 @pytest.mark.slow
 @pytest.mark.parametrize("drop", ["drop table p", "begin; drop table p; commit"])
 @pytest.mark.parametrize(("options", "left"), [((), [[1]]), (("--drop-cascades",), [])])
-def test_drop_table_cascades_only_with_its_option(sql, drop, options, left):
+def test_drop_table_cascades_only_with_the_drop_cascades_option(sql, drop, options, left):
     sql("create table p(id primary key); create table c(id references p on delete cascade)")
     sql(*options, "insert into p values(1); insert into c values(1)", drop)
     assert json.loads(sql("--json", "select * from c"))["rows"] == left

@@ -1,4 +1,4 @@
-"""CPython's tests of sqlite3, where the interpreter has them, with our driver in its place."""
+"""Runs CPython's `sqlite3` tests, if the interpreter ships them, with our driver in place of `sqlite3`."""
 
 import sqlite3
 import sys
@@ -26,7 +26,7 @@ EXCLUDED = {
 
 @pytest.mark.slow
 @pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="the exclusions are those of Python 3.11")
-def test_the_driver_passes_the_tests_of_sqlite3(monkeypatch):
+def test_driver_passes_the_dbapi_tests_of_the_sqlite3_module(monkeypatch):
     theirs = pytest.importorskip("test.test_sqlite3.test_dbapi")
     excluded, opened, result = " ".join(EXCLUDED.values()).split(), [], unittest.TestResult()
 

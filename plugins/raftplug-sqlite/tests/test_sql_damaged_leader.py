@@ -1,4 +1,4 @@
-"""Queries, cursors, transactions and dumps go on at other members while a damaged leader is being repaired."""
+"""Queries, cursors, transactions and dumps continue on other members while a corrupted leader is being repaired."""
 
 import io
 import os
@@ -40,7 +40,7 @@ def damage_leader(three):
 
 @pytest.mark.parametrize("level", ["AUTOCOMMIT", "SERIALIZABLE", "SNAPSHOT"])
 @pytest.mark.parametrize("first", ["select * from notes", "insert into notes values(1)"])
-def test_a_transaction_reads_on(three, level, first):
+def test_transaction_reads_correct_rows_after_the_leader_is_corrupted(three, level, first):
     with closing(connect(three.client, isolation_level=level)) as db, db:
         db.execute(first)
         damage_leader(three)
@@ -48,7 +48,7 @@ def test_a_transaction_reads_on(three, level, first):
         db.execute("insert into notes values(2)")
 
 
-def test_a_write_takes_effect_once(three):
+def test_write_is_applied_once_after_the_leader_is_corrupted(three):
     with closing(connect(three.client)) as db, db:
         db.execute("insert into notes values(1)")
         damage_leader(three)
@@ -56,7 +56,7 @@ def test_a_write_takes_effect_once(three):
         assert db.execute("select * from notes").fetchall() == [(1,), ("right",)]
 
 
-def test_a_cursor_continues(three, monkeypatch):
+def test_open_cursor_returns_all_rows_after_the_leader_is_corrupted(three, monkeypatch):
     monkeypatch.setattr(pages, "KEPT_BYTES", 0)
     with closing(connect(three.client, autocommit=True)) as db:
         cursor = db.execute("select * from accounts")
@@ -64,7 +64,7 @@ def test_a_cursor_continues(three, monkeypatch):
         assert [owner for owner, _ in cursor] == ["right"] * 3000
 
 
-def test_a_dump_comes_from_a_healthy_member(three):
+def test_export_returns_intact_data_after_the_leader_is_corrupted(three):
     damage_leader(three)
     Database(three.client).export(file := io.BytesIO())
     assert file.getvalue().count(b"right") >= 3000

@@ -1,4 +1,4 @@
-"""A Django project with the manual's `DATABASES`, in other processes, on three nodes in this one."""
+"""Runs a Django project with the manual's `DATABASES` setting in subprocesses, against three in-process nodes."""
 
 import re
 import subprocess
@@ -79,7 +79,7 @@ class Plain(unittest.TestCase):
 
 @pytest.mark.slow
 @pytest.mark.every_commit
-def test_a_project_survives_its_leader_and_its_tests_leave_the_data_alone(valkey_server, tmp_path):
+def test_django_project_survives_a_leader_crash_and_its_tests_do_not_touch_real_data(valkey_server, tmp_path):
     def python(*arguments):
         subprocess.run([sys.executable, *arguments], cwd=tmp_path, check=True)
 

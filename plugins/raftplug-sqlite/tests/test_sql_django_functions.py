@@ -1,4 +1,4 @@
-"""The nodes' functions for Django give the results of Django's own."""
+"""The SQL functions that the nodes provide for Django give the same results as Django's implementations."""
 
 import sqlite3
 import subprocess
@@ -65,7 +65,7 @@ def oracle():
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case[0])
-def test_a_function_has_the_result_of_djangos_wherever_that_has_one(db, oracle, case):
+def test_sql_function_matches_django_for_all_arguments_that_django_accepts(db, oracle, case):
     name, *domains = case
     marks, expected = ",".join("?" * len(domains)), []
     for arguments in product(*domains):
@@ -80,7 +80,7 @@ def test_a_function_has_the_result_of_djangos_wherever_that_has_one(db, oracle, 
 
 
 @pytest.mark.parametrize("name", ["var_pop", "var_samp", "stddev_pop", "stddev_samp"])
-def test_a_spread_equals_djangos_and_ignores_nulls(db, oracle, name):
+def test_variance_and_stddev_match_django_and_ignore_nulls(db, oracle, name):
     query = f"select {name}(value) from json_each(?)"
     for values in ("1, 2, 4", "3, 3", "1e15, 1000000000000000.5, 1000000000000001", "0.1, -7, 1e-30"):
         expected = oracle.execute(query, [f"[{values}]"]).fetchone()
@@ -119,13 +119,13 @@ def test_the_nodes_have_every_function_that_django_registers(db, oracle):
     assert wanted - {row[:1] for row in db.execute("pragma function_list")} == set()
 
 
-def test_the_aggregates_of_django_6_ignore_nulls(db):
+def test_any_value_and_bit_aggregates_ignore_nulls(db):
     query = "select any_value(value), bit_and(value), bit_or(value), bit_xor(value) from json_each(?)"
     assert db.execute(query, ["[null, 6, null, 3]"]).fetchone() == (6, 2, 7, 5)
     assert db.execute(query, ["[]"]).fetchone() == (None,) * 4
 
 
-def test_uuids_differ_and_those_of_version_7_ascend_from_the_time_of_the_log(db):
+def test_uuidv4_values_are_unique_and_uuidv7_values_ascend_from_the_logged_time(db):
     query = "insert into t select uuidv7() from json_each('[1,2,3,4,5,6]') returning a, uuidv4(), unixepoch()"
     ordered, others, seconds = zip(*db.execute(query), strict=True)
     assert [UUID(each).version for each in (*ordered, *set(others))] == [7] * 6 + [4] * 6

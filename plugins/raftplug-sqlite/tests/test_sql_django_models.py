@@ -1,4 +1,4 @@
-"""Bulk operations on a group, and the functions of a test database.  Django runs in a process of its own."""
+"""Tests for the Django backend's bulk operations, `atomic` and test databases.  Django runs in a subprocess."""
 
 import subprocess
 import sys
@@ -157,20 +157,20 @@ def test_bulk_create_of_5000_rows_takes_one_statement(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.process
-def test_a_write_commits_after_a_signal_has_ended_the_entry_of_atomic(tmp_path):
+def test_write_autocommits_after_a_signal_interrupts_entering_atomic(tmp_path):
     paths = f"import sys; sys.path.append({str(Path(support.__file__).parents[1])!r})"
     subprocess.run([sys.executable, "-c", paths + SETUP + INTERRUPTED], cwd=tmp_path, check=True)
 
 
 @pytest.mark.slow
 @pytest.mark.process
-def test_atomic_takes_the_turn_on_entry_unless_an_option_postpones_it(tmp_path):
+def test_atomic_takes_the_write_lock_on_entry_unless_postpone_turn_or_deferred_is_set(tmp_path):
     subprocess.run([sys.executable, "-c", SETUP + TURNS], cwd=tmp_path, check=True)
 
 
 @pytest.mark.slow
 @pytest.mark.process
-def test_a_test_database_has_the_installed_functions_and_the_batches_of_django(tmp_path):
+def test_django_test_database_has_library_functions_and_the_default_batch_size(tmp_path):
     (tmp_path / "shop_sql.py").write_text(LIBRARY)
     (info := tmp_path / "shop-1.dist-info").mkdir()
     (info / "METADATA").write_text("Name: shop\nVersion: 1\n")
@@ -187,7 +187,7 @@ def test_a_test_database_has_the_installed_functions_and_the_batches_of_django(t
     ],
 )
 @pytest.mark.parametrize("value", [1, -2, -(2**63), 0.5, "it's", b"1", None])
-def test_literals_in_the_rows_of_an_insert_mean_what_their_parameters_did(sql, value, monkeypatch):
+def test_inlining_parameters_as_literals_does_not_change_the_result_of_an_insert(sql, value, monkeypatch):
     def run(sql, parameters):
         cursor = apsw.Connection(":memory:").execute("create table t(a unique, b)").execute(sql, parameters)
         return cursor.get_description(), cursor.fetchall()

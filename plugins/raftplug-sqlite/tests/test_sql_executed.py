@@ -1,4 +1,4 @@
-"""`was_executed` is true to the database, for the errors of the DB-API and their wrappers."""
+"""`was_executed` matches what the database did, for DB-API errors and their Django and SQLAlchemy wrappers."""
 
 import pickle
 import sqlite3
@@ -25,7 +25,7 @@ def fails(kind, executed):
 
 
 def lose_next_result(db):
-    """The next write runs, and then ends as one whose result is too large.  Returns a list that gets the result."""
+    """Make the next write run, but then fail with `TooLarge`.  Return a list that receives the real result."""
     lost = []
 
     def propose(transition):
@@ -46,7 +46,7 @@ def rows(db):
     return [a for (a,) in db.execute("select a from t order by a")]
 
 
-def test_errors_of_statements_tell_how_far_their_call_got(open_one):
+def test_was_executed_reports_whether_a_failed_statement_script_or_executemany_ran(open_one):
     db = open_one(autocommit=True)
     with fails(sqlite3.IntegrityError, True):
         db.execute("insert into t values(1)")
@@ -61,7 +61,7 @@ def test_errors_of_statements_tell_how_far_their_call_got(open_one):
     assert rows(db) == [1, 2, 100_000]
 
 
-def test_a_write_without_a_result_is_committed_after_reads(open_one):
+def test_commit_stores_a_write_whose_result_was_lost_after_an_earlier_read(open_one):
     db = open_one()
     assert rows(db) == [1]
     lose_next_result(db)
@@ -71,7 +71,7 @@ def test_a_write_without_a_result_is_committed_after_reads(open_one):
     assert rows(db) == [2]
 
 
-def test_a_savepoint_undoes_a_write_without_a_result(open_one):
+def test_rollback_to_savepoint_undoes_a_write_whose_result_was_lost(open_one):
     db = open_one()
     db.execute("insert into t values(2)")
     db.execute("savepoint s")
@@ -83,11 +83,11 @@ def test_a_savepoint_undoes_a_write_without_a_result(open_one):
     assert rows(db) == [1, 2]
 
 
-def test_a_first_write_that_loses_its_ticket_is_not_stored(open_one):
+def test_first_write_whose_result_was_lost_is_not_stored_and_counts_as_not_executed(open_one):
     db = open_one()
     lost = lose_next_result(db)
     with fails(sqlite3.DataError, False):
         db.execute("update t set a = a + 1")
     db.commit()
-    db._session._abandon(lost[0]["ticket"])  # As the end of its lease does.
+    db._session._abandon(lost[0]["ticket"])  # As the expiry of its lease would.
     assert rows(db) == [1]

@@ -28,7 +28,7 @@ def database(three, tmp_path):
 
 
 @pytest.mark.parametrize("as_text", [False, True])
-def test_load_names_the_objects_that_use_the_time_zone(as_text, database, tmp_path, caplog):
+def test_load_warns_about_schema_objects_that_use_localtime_or_utc(as_text, database, tmp_path, caplog):
     path = tmp_path / "input"
     if as_text:
         path.write_text(SCHEMA)
@@ -40,7 +40,7 @@ def test_load_names_the_objects_that_use_the_time_zone(as_text, database, tmp_pa
     assert "time zone" in database.execute([("insert into outbox(text) values (1)", ())])[0]["message"]
 
 
-def test_load_checks_a_schema_of_several_pages_and_limits_its_warning(database, tmp_path, caplog):
+def test_load_checks_a_multi_page_schema_and_truncates_the_list_in_its_warning(database, tmp_path, caplog):
     padding = " " * 50_000
     views = (f"create view v{number} as select {padding} date('now', 'utc');" for number in range(50))
     (tmp_path / "input").write_text("".join(views))

@@ -23,7 +23,7 @@ def call(sql, *parameters, **fields):
 
 @pytest.mark.parametrize("condition", [r"a like '%' || upper(?) || '%' escape '\'", "a glob '[a-c]' || ? || '*'"])
 @pytest.mark.parametrize("in_transaction", [False, True])
-def test_a_long_pattern_matches_in_queries_and_writes(db, condition, in_transaction):
+def test_long_like_or_glob_pattern_matches_in_queries_and_writes(db, condition, in_transaction):
     ticket = db.begin() if in_transaction else 0
     db(f"insert into t values('a{LONG}'), ('by')", ticket=ticket)
     assert db.query(f"select count(*) from t where {condition}", parameters=[LONG], ticket=ticket)["rows"] == [[1]]
@@ -33,7 +33,7 @@ def test_a_long_pattern_matches_in_queries_and_writes(db, condition, in_transact
     assert db.values(ticket=ticket) == [1, f"a{LONG}!", "by!"]
 
 
-def test_a_long_pattern_leaves_later_statements_their_index(db):
+def test_glob_still_uses_an_index_after_a_statement_with_a_long_pattern(db):
     db(f"create table u as {NUMBERS} select 'u' || n s from r", "create index i on u(s)", steps=10**7)
     long, short = f"select 1 like '{LONG}'", "select * from u where s glob 'u2999*'"
     for run in (db.query, lambda sql, **fields: db(sql, **fields)[0]):
@@ -42,7 +42,7 @@ def test_a_long_pattern_leaves_later_statements_their_index(db):
     assert db.query(long, ticket=ticket)["rows"] == [[0]] and db.errors(short, steps=1, ticket=ticket) == [None]
 
 
-def test_a_long_pattern_is_bounded(db):
+def test_long_like_pattern_is_subject_to_the_step_and_length_limits(db):
     def error(pattern):
         return db.query("select ? like ?", parameters=["x" * 2_000_000, pattern]).get("error")
 
@@ -51,7 +51,7 @@ def test_a_long_pattern_is_bounded(db):
 
 
 @pytest.mark.slow
-def test_patterns_match_as_in_sqlite():
+def test_replacement_like_and_glob_agree_with_sqlite_on_random_patterns():
     chance = random.Random(0)
 
     def text():
@@ -67,7 +67,7 @@ def test_patterns_match_as_in_sqlite():
 
 
 @pytest.mark.parametrize("revision", [1, 2, 3])
-def test_only_the_newest_revision_writes_with_long_patterns_and_partial_indexes(tmp_path, revision):
+def test_writes_can_use_long_patterns_and_partial_indexes_only_from_revision_3(tmp_path, revision):
     db = Replica(tmp_path, Machine.version // 100 * 100 + revision)
     with closing(db.machine):
         db(f"create table u as {NUMBERS} select n, n s from r", "create index i on u(n) where s = 7", steps=10**7)
@@ -83,11 +83,11 @@ def test_the_plan_of_a_write_does_not_depend_on_earlier_parameters(db, analyze):
         sql = f"update u set v = 1 where {condition} returning n"
         calls = [call(sql, each) for each in (1, 2, 1, 0, "1*", "*1", "9", 1, 0)]
         cached = [db.apply(**each) for each in calls]
-        assert cached == [db.apply(**each, keys=[True]) for each in calls]  # With `keys` it is prepared anew.
+        assert cached == [db.apply(**each, keys=[True]) for each in calls]  # `keys` makes the machine prepare it again.
 
 
 @pytest.mark.slow
-def test_a_list_has_more_values_than_sqlite_has_variables(open_one):
+def test_in_and_values_lists_may_exceed_the_variable_limit_of_sqlite(open_one):
     connection, many = open_one(), [*range(2, 40_002)]
     connection.execute(f"insert into t values {','.join(['(?)'] * len(many))}", many)
     where = f"where a > ? and '?' in ('?') and a IN ({', '.join('?' * len(many))}) and a < ?"
@@ -98,7 +98,7 @@ def test_a_list_has_more_values_than_sqlite_has_variables(open_one):
         connection.execute(f"select 1 from t {where}", many)
 
 
-def test_values_in_the_text_are_exact(monkeypatch):
+def test_inlined_literals_have_exactly_the_values_of_their_parameters(monkeypatch):
     monkeypatch.setattr(values, "_MAX_VARIABLES", 1)
     odd = [None, True, -(2**63), "'?", "a\0b", "é", b"", b"\0'", 1.0, -0.0, 5e-324, math.inf, math.nan]
     given = [*odd, *struct.unpack("5000d", random.Random(0).randbytes(40_000))]
@@ -107,7 +107,7 @@ def test_values_in_the_text_are_exact(monkeypatch):
         assert repr(local.execute(*values.inlined(sql, given)).get) == repr(local.execute(sql, given).get)
 
 
-def test_functions_that_the_planner_calls_cost_the_same_with_a_cached_statement(db):
+def test_functions_called_by_the_planner_cost_the_same_steps_in_a_cached_statement(db):
     db(f"create table u as {NUMBERS} select 'u' || n s from r limit 60", "create index i on u(s)", "analyze")
     delete = "delete from u where s = repeat('x', 80000)"
     for steps in range(40_000, 0, -5000):

@@ -1,4 +1,7 @@
-"""What the second revision of the machine adds, and that the first one stays as it was."""
+"""Tests the features of the machine's second revision, and that the first revision is unchanged.
+
+`begin(view=True)` starts a read-only transaction, which the machine calls a view.
+"""
 
 import random
 import zlib
@@ -41,11 +44,11 @@ def outcome_of_the_first_revision():
     return zlib.crc32(msgpack.packb([results, digest], default=str))
 
 
-def test_a_log_of_release_0_2_0_gives_the_results_and_the_digest_that_it_gave():
+def test_log_of_release_0_2_0_replays_with_unchanged_results_and_digest():
     assert outcome_of_the_first_revision() == 3067833044
 
 
-def test_a_transaction_keeps_its_rules_through_the_upgrade_and_a_snapshot(tmp_path):
+def test_open_transaction_keeps_its_revision_across_an_upgrade_and_a_snapshot(tmp_path):
     db = Replica(tmp_path, 1)
     with closing(db.machine):
         ticket, create = db.begin(), "create virtual table f using fts5(a)"
@@ -63,14 +66,14 @@ def test_a_transaction_keeps_its_rules_through_the_upgrade_and_a_snapshot(tmp_pa
 
 @pytest.mark.slow
 @both
-def test_a_long_list_of_ids_runs(db):
+def test_delete_with_235000_literals_in_its_in_list_succeeds(db):
     assert db(f"delete from t where a in ({','.join(map(str, range(235_000)))})", steps=10**8)[0]["changes"] == 1
 
 
 @pytest.mark.slow
 @both
 @pytest.mark.parametrize("inside", [False, True])
-def test_a_statement_that_needs_too_much_memory_is_a_result(db, monkeypatch, inside):
+def test_statement_over_the_memory_limit_returns_too_big_error(db, monkeypatch, inside):
     monkeypatch.setattr(memory, "MAX_STATEMENT_BYTES", 16 << 20)
     db.reload()
     assert 0 < apsw.hard_heap_limit(-1) < 1 << 30
@@ -84,7 +87,7 @@ def test_a_statement_that_needs_too_much_memory_is_a_result(db, monkeypatch, ins
 
 
 @pytest.mark.parametrize("inside", [False, True])
-def test_a_write_that_lacks_memory_because_of_another_statement_runs_again(db, monkeypatch, inside):
+def test_write_is_retried_after_a_transient_out_of_memory_error(db, monkeypatch, inside):
     ticket, collect, faults = db.begin() if inside else 0, Engine._collect, [apsw.NoMemError("out of memory")]
     db("insert into t values(2)", ticket=ticket)
 
@@ -98,13 +101,13 @@ def test_a_write_that_lacks_memory_because_of_another_statement_runs_again(db, m
     assert db.values(ticket=ticket) == [1, 2, 3]
 
 
-def test_a_full_text_index_that_does_not_match_its_table_is_a_result(db):
+def test_inconsistent_fts5_index_returns_corrupt_error_without_stopping_the_replica(db):
     db("create virtual table f using fts5(a, content=t)")
     (result,) = db("insert into f(f, rank) values('integrity-check', 1)")
     assert (result["error"], result["code"]) == ("CorruptError", apsw.SQLITE_CORRUPT_VTAB)
 
 
-def test_damaged_pages_are_no_result(db):
+def test_corrupt_database_pages_raise_local_failure(db):
     db(COUNT.format(3000) + "insert into t select n + 1 from r")
     db.reload()
     assert not failures.is_local(apsw.CorruptError(), db.machine._writer.path)
@@ -115,14 +118,14 @@ def test_damaged_pages_are_no_result(db):
         db("select sum(a), count(rowid) from t not indexed")
 
 
-def test_a_commit_that_exceeds_the_quota_is_a_result(db):
+def test_commit_that_exceeds_max_state_bytes_returns_full_error(db):
     db("create virtual table f using fts5(a, content='')")
     db.at.max_state_bytes = db.machine.state_sizes()["state"]
     assert db.errors(COUNT.format(3000) + "insert into f select hex(n) from r") == ["FullError"]
     assert db.values() == [1]
 
 
-def test_a_table_whose_columns_sqlite_names_at_random_is_refused(db):
+def test_create_table_as_is_refused_if_sqlite_would_name_columns_randomly(db):
     assert db.errors("create table x as select * from t a, t b, t c, t d, t e") == [None]
     assert db.errors("create table y as select * from t a, t b, t c, t d, t e, t f") == ["ValueError"]
     assert db.errors('create table y("a:4", "a:1000")') == [None]
@@ -151,7 +154,7 @@ MODIFIERS = [
     st.lists(st.lists(st.sampled_from(MODIFIERS), min_size=1, max_size=3).map("||".join), min_size=1, max_size=2),
     st.sampled_from(["{}", "({})", "lower({})", "{} -- )\n"]),
 )
-def test_no_time_zone_reaches_a_function_of_sqlites_own(name, modifiers, form):
+def test_calls_in_flags_every_date_call_that_could_receive_a_time_zone_modifier(name, modifiers, form):
     sql, seen = f"select ?1, {name}('now', {', '.join(map(form.format, modifiers))})", []
     with closing(apsw.Connection(":memory:")) as local:
         for each in dates.FIRST_MODIFIER:
@@ -170,7 +173,7 @@ def test_no_time_zone_reaches_a_function_of_sqlites_own(name, modifiers, form):
         ["select 1", ["select date('now', :x)", {"x": "utc"}]],
     ],
 )
-def test_the_time_zone_is_refused_wherever_it_comes_from(db, use):
+def test_time_zone_modifier_is_refused_in_views_triggers_defaults_and_parameters(db, use):
     db("create table z as select 'localtime' a")
     assert db.errors(*use) == [None, "Refused"]
     assert db.errors(use[0]) + db.errors(use[1]) == [None, "Refused"]
@@ -184,7 +187,7 @@ def test_the_time_zone_is_refused_wherever_it_comes_from(db, use):
         "select strftime('%Y', 0, lower('+1 DAY')) as day, date(0, '+1 day')",
     ],
 )
-def test_a_query_with_a_computed_modifier_does_not_repeat_its_transaction(db, monkeypatch, sql):
+def test_query_with_a_computed_date_modifier_does_not_replay_its_transaction(db, monkeypatch, sql):
     outside, ticket = db.query(sql), db.begin()
     monkeypatch.setattr(Writer, "replay", lambda *_: pytest.fail("the transaction ran again"))
     for _ in range(2):
@@ -195,13 +198,13 @@ def test_a_query_with_a_computed_modifier_does_not_repeat_its_transaction(db, mo
     assert db.query("with date(a, b) as (values(1, 2)) select b from date", ticket=ticket)["rows"] == [[2]]
 
 
-def test_the_bound_on_apsw_admits_only_the_sqlite_that_a_node_accepts():
+def test_apsw_requirement_is_pinned_to_the_installed_sqlite_version():
     major, minor, patch = map(int, apsw.sqlite_lib_version().split("."))
     wanted = f'"apsw>={major}.{minor}.{patch},<{major}.{minor}.{patch + 1}"'
     assert wanted in (Path(__file__).parents[1] / "pyproject.toml").read_text()
 
 
-def test_the_present_time_never_gets_into_an_index(db):
+def test_now_is_refused_in_an_indexed_expression_but_allowed_in_a_check_constraint(db):
     assert db.errors("create table e(at, n)", "create index i on e(date(at, '+1 day'))") == [None, None]
     assert db.errors("insert into e values('now', 1)") == ["SQLError"]
     assert db.errors("insert into e values('now', date('2020-01-01', 1 || ' day'))") == ["Refused"]
@@ -212,13 +215,13 @@ def test_the_present_time_never_gets_into_an_index(db):
 @pytest.mark.parametrize(
     "modified", ["datetime('now', '-1 day')", "datetime('now', -1 || ' day')", "date(n, '+1 day')"]
 )
-def test_a_date_modifier_takes_few_steps(db, modified):
+def test_date_modifier_takes_at_most_8_steps_per_row(db, modified):
     db("create table s as " + COUNT.format(10_000) + "select n from r")
     sql = f"select count(*) from s where n < {modified}"
     assert db(sql, steps=80_000)[0]["rows"] == db.query(sql, steps=80_000)["rows"] == [[10_000]]
 
 
-def test_changes_in_a_trigger_are_those_of_its_last_statement(db):
+def test_changes_function_in_a_trigger_counts_the_rows_of_the_previous_statement(db):
     body = "insert into log values(changes()); delete from t where 0; insert into log values(changes());"
     db("create table log(n)", f"create trigger g after insert on t begin {body} end")
     for before in (0, 1, 10**12):
@@ -231,16 +234,16 @@ def test_changes_in_a_trigger_are_those_of_its_last_statement(db):
 # -- sizes and texts ---------------------------------------------------------------------------------------------------
 
 
-def test_the_size_is_that_of_the_pages_in_use_and_vacuum_frees_the_others(db):
+def test_state_size_counts_only_used_pages_and_vacuum_shrinks_the_files(db):
     db("insert into t values(zeroblob(1000000))")
-    assert 2_000_000 < db.machine.state_sizes()["state"] < 2_100_000  # With its index.
+    assert 2_000_000 < db.machine.state_sizes()["state"] < 2_100_000  # The value is stored in the index too.
     db("delete from t where a != 1")
     assert db.machine.state_sizes()["state"] < 20_000 and db.values() == [1] and db.errors("VACUUM;") == [None]
     assert sum(path.stat().st_size for path in db.directory.iterdir()) < 100_000 and db.values() == [1]
     assert db.errors("vacuum", ticket=db.begin()) == ["SQLError"]
 
 
-def test_text_that_is_not_utf_8_is_read_with_replacements(db):
+def test_query_decodes_invalid_utf_8_with_replacement_characters(db):
     db("insert into t values(cast(x'61ff' as text)), (x'74ff'), (2.5)")
     result = db.query("select a, a is null as n from t order by 1 desc; -- all")
     assert (result["columns"], [a for a, _ in result["rows"]]) == (["a", "n"], [b"t\xff", "a\ufffd", 2.5, 1])
@@ -255,20 +258,20 @@ def test_text_that_is_not_utf_8_is_read_with_replacements(db):
         ("create virtual table f using fts4(a)", "no such module"),
     ],
 )
-def test_a_file_is_loaded_only_if_all_of_it_can_be_changed(db, sql, fault):
+def test_load_rejects_oversized_rows_and_unsupported_virtual_tables(db, sql, fault):
     result = db.load(sql)
     assert fault in result["message"] if fault else db.errors("update t set a = a") == [None] and not result
 
 
 @pytest.mark.parametrize("name", ["journal_mode", "schema_version", "compile_options", "cache_size", "function_list"])
-def test_a_query_reads_any_pragma(db, name):
+def test_query_can_read_informational_pragmas(db, name):
     assert db.query(f"pragma {name}")["rows"]
 
 
 # -- views -------------------------------------------------------------------------------------------------------------
 
 
-def test_a_view_sees_one_state_whatever_happens_to_the_file(db):
+def test_read_only_transaction_keeps_its_snapshot_across_writes_vacuum_and_reload(db):
     first = db.begin(view=True)
     db("insert into t values(2)")
     second = db.begin(view=True)
@@ -282,7 +285,7 @@ def test_a_view_sees_one_state_whatever_happens_to_the_file(db):
 
 
 @pytest.mark.parametrize("end", ["rollback", "lease", "MAX_CONNECTIONS"])
-def test_a_view_is_not_kept_for_ever(db, monkeypatch, end):
+def test_read_only_transaction_ends_on_rollback_lease_expiry_or_max_connections(db, monkeypatch, end):
     ticket = db.begin(view=True)
     db.at.time_us = LEASE_US - 1
     db.apply("renew", tickets=[ticket])
@@ -300,7 +303,7 @@ def test_a_view_is_not_kept_for_ever(db, monkeypatch, end):
     assert db.query("select 1", ticket=ticket)["error"] == "Ended"
 
 
-def test_a_transaction_that_holds_up_another_is_a_problem(db, monkeypatch):
+def test_state_problems_reports_a_transaction_that_blocks_another(db, monkeypatch):
     monkeypatch.setattr("raftplug_sqlite.machine._BLOCKS_S", 0)
     ticket = db.begin(owner="web1:7")
     assert not db.machine.state_problems()
@@ -309,20 +312,20 @@ def test_a_transaction_that_holds_up_another_is_a_problem(db, monkeypatch):
 
 
 @pytest.mark.slow
-def test_the_readers_of_a_busy_application_all_keep_their_snapshots(db):
+def test_150_read_only_transactions_keep_their_distinct_snapshots(db):
     tickets = [(db.begin(view=True), db("update t set a = a + 1"))[0] for _ in range(150)]
     assert [db.values(ticket=each) for each in tickets] == [[number] for number in range(1, 151)]
 
 
 @pytest.mark.slow
 @both
-def test_views_that_are_nested_too_deeply_overflow_no_stack(db):
+def test_too_deeply_nested_sql_views_return_an_error_instead_of_overflowing_the_stack(db):
     nested = (f"create view v{n + 1} as select (select a from v{n}){'+1' * 400} a" for n in range(600))
     assert not any(db.errors("create view v0 as select 1 a", *nested))
     assert db.errors("select * from v600") == [db.query("select * from v600")["error"]] == ["SQLError"]
     assert db.query("select * from v1")["rows"] == [[401]] and db.errors("insert into t values(2)") == [None]
 
 
-def test_a_definition_that_fails_leaves_nothing_on_the_connection(db):
+def test_failed_create_index_does_not_affect_later_date_functions(db):
     assert db.errors("create index i on none(date(a, '+1 day'))") == ["SQLError"]
     assert db.errors("select date('now', 1 || ' day')") == [None]

@@ -1,4 +1,4 @@
-"""Transactions take turns, and their queries change nothing."""
+"""Transactions hold the write lock in turn, and their queries change nothing.  A ticket identifies a transaction."""
 
 import pytest
 import sql_replica
@@ -28,14 +28,14 @@ def test_a_transaction_excludes_all_other_writers_until_it_ends(db):
     assert db.values(ticket=second) == [1, 2]
 
 
-def test_a_ticket_that_has_ended_writes_nothing_into_a_free_database(db):
+def test_write_with_the_ticket_of_an_ended_transaction_is_rejected(db):
     ticket = db.begin()
     db(insert(2), ticket=ticket)
     db.apply("rollback", ticket=ticket)
     assert db(insert(3), ticket=ticket)["error"] == "Ended" and db.values() == [1]
 
 
-def test_a_ticket_for_one_call_blocks_no_other_call_and_ends_with_its_own(db):
+def test_single_call_ticket_blocks_no_other_write_and_ends_after_its_call(db):
     ticket = db.begin(single=True)
     assert db.errors(insert(2)) == db.errors(insert(3), ticket=ticket) == [None]
     assert db.values() == [1, 2, 3] and db.machine.due() is None
@@ -45,12 +45,12 @@ def test_a_transaction_without_statements_commits(db):
     assert db.apply("commit", ticket=db.begin()) == {}
 
 
-def test_the_line_of_transactions_is_limited(db, limit):
+def test_begin_returns_busy_beyond_max_tickets(db, limit):
     limit("machine.MAX_TICKETS", 2)
     assert [db.apply("begin").get("error") for _ in range(3)] == [None, None, "Busy"]
 
 
-def test_a_renewal_extends_a_lease_and_names_the_tickets_that_have_ended(db):
+def test_renew_extends_leases_and_returns_the_tickets_that_have_ended(db):
     db.tick(5)
     ticket = db.begin()
     db.tick(LEASE_US + 4)
@@ -59,7 +59,7 @@ def test_a_renewal_extends_a_lease_and_names_the_tickets_that_have_ended(db):
 
 
 @pytest.mark.parametrize(("patience", "turn"), [(0, LEASE_US), (7, 7), (2 * LEASE_US, LEASE_US)])
-def test_a_holder_gives_way_after_its_patience_only_if_another_waits(db, patience, turn):
+def test_patience_shortens_the_deadline_of_a_transaction_only_if_another_waits(db, patience, turn):
     db.begin(patience=patience)
     assert db.machine.due() == LEASE_US
     db.at.time_us = 3
@@ -99,7 +99,7 @@ def test_a_transaction_that_a_query_rolled_back_on_one_replica_is_rebuilt(db, mo
     assert db.apply("commit", ticket=ticket) == {} and db.values() == [1, 2, 3]
 
 
-def test_a_snapshot_has_the_whole_transaction_although_rebuilding_it_failed(db, monkeypatch):
+def test_snapshot_includes_the_whole_open_transaction_even_if_rebuilding_it_failed(db, monkeypatch):
     ticket = db.begin()
     db(insert(2), ticket=ticket)
     db(insert(3), ticket=ticket)
@@ -112,7 +112,7 @@ def test_a_snapshot_has_the_whole_transaction_although_rebuilding_it_failed(db, 
     assert db.values(ticket=ticket) == [1, 2, 3]
 
 
-def test_an_export_is_fetched_until_it_is_discarded(db):
+def test_export_can_be_fetched_until_it_is_discarded(db):
     _, cursor, offset = db.ask("export")["cursor"]
     assert db.ask("fetch", cursor=cursor, offset=offset)["data"].startswith(b"SQLite format 3")
     assert db.ask("discard", cursor=cursor) == {}

@@ -31,7 +31,7 @@ def requests(three, monkeypatch):
         *('(select :a as ":password")', "(select :a as [:password])", "(select :a as x$password)"),
     ],
 )
-def test_the_driver_gives_the_result_of_sqlite3_and_sends_no_unused_entry(value, open_one, requests):
+def test_driver_binds_named_parameters_like_sqlite3_and_sends_no_unused_dict_entry(value, open_one, requests):
     with closing(sqlite3.connect(":memory:")) as local:
         try:
             expected = local.execute(f"select {value}", RECORD).fetchall()
@@ -45,7 +45,7 @@ def test_the_driver_gives_the_result_of_sqlite3_and_sends_no_unused_entry(value,
     assert requests and "s3cret" not in repr(requests)
 
 
-def test_a_database_sends_no_unused_entry(three, open_one, requests):
+def test_database_client_sends_no_unused_dict_entry(three, open_one, requests):
     """The rqlite API sends its statements through this class."""
     database = Database(three.client)
     database.execute([("insert into t values (:b)", RECORD)])
@@ -54,18 +54,18 @@ def test_a_database_sends_no_unused_entry(three, open_one, requests):
 
 
 @pytest.mark.parametrize("sql", ["select :missing", "select ?"])
-def test_a_parameter_without_an_entry_is_an_error(sql, open_one):
+def test_parameter_missing_from_the_dict_raises_programming_error(sql, open_one):
     with pytest.raises(sqlite3.ProgrammingError):
         open_one().execute(sql, {"a": 1})
 
 
 @pytest.mark.parametrize("encoding", ["utf-16-le", "utf-16-be"])
 @pytest.mark.parametrize("text", ["select 1;", "select 'é';"])
-def test_a_script_in_utf_16_without_a_mark_is_refused_for_that(encoding, text):
+def test_decode_error_identifies_utf_16_without_a_byte_order_mark(encoding, text):
     with pytest.raises(InvalidArgument, match="UTF-16 without a byte-order mark"):
         scripts.decode(text.encode(encoding))
 
 
-def test_a_gzipped_script_is_refused_for_that():
+def test_decode_error_identifies_a_gzipped_script():
     with pytest.raises(InvalidArgument, match="gzip"):
         scripts.decode(gzip.compress(b"select 1;"))

@@ -1,4 +1,4 @@
-"""A pragma that sets the value that it has already is accepted; one that would change it is still refused."""
+"""A pragma that sets a setting to its current value is accepted; a pragma that would change it is refused."""
 
 import sqlite3
 from contextlib import closing
@@ -29,7 +29,7 @@ CHANGED = [
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("begin", ["", "begin", "begin immediate"])
-def test_every_pragma_can_be_set_to_what_it_reads(open_one, begin):
+def test_pragmas_can_be_set_to_their_current_value(open_one, begin):
     db, tried = open_one(autocommit=True), set()
     db.execute(begin)
     for (name,) in db.execute("pragma pragma_list").fetchall():
@@ -42,7 +42,7 @@ def test_every_pragma_can_be_set_to_what_it_reads(open_one, begin):
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("pragma", UNCHANGED)
-def test_each_spelling_is_accepted_with_the_answer_of_sqlite(three, open_one, pragma):
+def test_no_op_pragma_is_accepted_in_any_spelling_with_the_result_of_sqlite(three, open_one, pragma):
     expected = apsw.Connection(":memory:").execute(sql := f"pragma {pragma}").fetchall()
     assert open_one(autocommit=True).execute(sql).fetchall() == expected
     results = Database(three.client).execute([(sql, ()), ("select count(*) from t", ())])
@@ -51,14 +51,14 @@ def test_each_spelling_is_accepted_with_the_answer_of_sqlite(three, open_one, pr
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("pragma", CHANGED)
-def test_a_change_is_refused(three, open_one, pragma):
+def test_pragma_that_would_change_a_setting_is_refused(three, open_one, pragma):
     with pytest.raises(sqlite3.OperationalError, match="not supported"):
         open_one(autocommit=True).execute(f"pragma {pragma}")
     assert Database(three.client).execute([(f"pragma {pragma}", ())])[0]["error"] == "Refused"
     assert apsw.hard_heap_limit(-1) != 1
 
 
-def test_scripts_and_loads_go_on_after_it(three, open_one, tmp_path):
+def test_executescript_and_load_continue_after_a_no_op_pragma(three, open_one, tmp_path):
     script = "begin; insert into t select max(a) + 1 from t; pragma legacy_alter_table=off; commit;"
     (db := open_one(autocommit=True)).executescript(script)
     (tmp_path / "script.sql").write_text(script)
@@ -66,7 +66,7 @@ def test_scripts_and_loads_go_on_after_it(three, open_one, tmp_path):
     assert db.execute("select a from t").fetchall() == [(1,), (2,), (3,)]
 
 
-def test_a_pragma_returns_a_row_wherever_sqlite_does(open_one, tmp_path):
+def test_pragmas_return_rows_with_the_same_columns_as_sqlite3(open_one, tmp_path):
     def answer(db, sql):
         cursor = db.execute(f"PRAGMA {sql}")
         return cursor.fetchall()[:1] and [each[0] for each in cursor.description]

@@ -1,4 +1,4 @@
-"""The quick starts and the bank, on real processes."""
+"""Runs the driver's quick start, a forking program, and the transfers of sql_bank.py against node processes."""
 
 import re
 
@@ -13,7 +13,7 @@ pytestmark = pytest.mark.process
 
 @pytest.mark.slow
 @pytest.mark.every_commit
-def test_the_quick_start_of_the_driver_runs_as_printed(tmp_path):
+def test_driver_quick_start_prints_the_documented_output(tmp_path):
     with dev("--nodes", "1") as running:
         text = running.localized(section("sqlite.md"))
         blocks = re.findall(r"(?ms)^```python\n(.*?)^```$", text)
@@ -43,7 +43,7 @@ print(ticket["ready"], raftplug_sqlite.connect(client).execute("select a from t"
 
 
 @pytest.mark.slow
-def test_a_forked_child_goes_on_and_an_exit_rolls_back_at_once(tmp_path):
+def test_connection_works_in_a_forked_child_and_process_exit_rolls_back_immediately(tmp_path):
     with dev("--nodes", "1") as running:
         for name, text in (("forks.py", FORKS), ("looks.py", LOOKS)):
             (tmp_path / name).write_text(running.localized(text))
@@ -52,5 +52,5 @@ def test_a_forked_child_goes_on_and_an_exit_rolls_back_at_once(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.every_commit
-def test_every_acknowledged_transfer_is_there_once():
+def test_acknowledged_transfers_are_stored_exactly_once_despite_node_and_redis_crashes():
     assert sql_bank.run(0)["acknowledged"] > 20

@@ -165,7 +165,7 @@ def test_cached_queries_match_sqlite3_in_random_sequences_of_changes(db, monkeyp
 
 
 @pytest.mark.parametrize("sql", ["select a from t where a = ?", "with w as (select ?) select * from w", "values(?)"])
-def test_100_queries_in_turn_are_cached_from_their_second_run(prepared, db, sql):
+def test_100_alternating_queries_are_cached_from_their_second_run(prepared, db, sql):
     for needs_preparing in (True, True, False, False):
         prepared.clear()
         for number in range(100):
@@ -313,7 +313,7 @@ def test_cache_pauses_after_it_overflows_and_then_resumes(prepared, db, monkeypa
     assert were_prepared == [True, True, True, True, False, False]
 
 
-def test_full_caches_do_not_count_against_the_memory_of_statements(db):
+def test_hard_heap_limit_is_raised_to_make_room_for_the_query_cache(db):
     before = apsw.hard_heap_limit(-1)
     db.values()
     assert apsw.hard_heap_limit(-1) - before > query_cache.MAX_BYTES

@@ -36,7 +36,7 @@ def is_up(port):
 
 
 @pytest.mark.timeout(230)
-def test_flask_and_fastapi_lose_no_request(tmp_path):
+def test_flask_and_fastapi_examples_lose_no_request_during_a_migration_or_leader_crash(tmp_path):
     def run(*words):
         done = subprocess.run([sys.executable, "-m", *words], cwd=tmp_path, capture_output=True, text=True)
         assert done.returncode == 0, done.stderr

@@ -1,4 +1,4 @@
-"""SQL text is split as SQLite would, however it is cut or saved."""
+"""`scripts` splits SQL text into statements as SQLite would, regardless of chunking, encoding and line endings."""
 
 import io
 import random
@@ -16,7 +16,7 @@ STATEMENTS = [
 ]
 
 
-def test_no_cut_changes_the_statements_or_their_lines():
+def test_splitter_yields_the_same_statements_and_line_numbers_for_any_chunk_size():
     chance = random.Random(1)
     for _ in range(200):
         text, expected = "", []
@@ -31,7 +31,7 @@ def test_no_cut_changes_the_statements_or_their_lines():
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 @pytest.mark.parametrize("ending", ["\n", "\r\n", "\r"])
-def test_encodings_and_line_endings_change_nothing(encoding, ending):
+def test_read_gives_the_same_statements_for_any_encoding_and_line_ending(encoding, ending):
     data = "-- x\nselect -- y\n'é';\n\nselect 2".replace("\n", ending).encode(encoding)
     assert list(scripts.read(io.BytesIO(data))) == [(2, "select -- y\n'é';"), (5, "select 2")]
 
@@ -40,7 +40,7 @@ def test_encodings_and_line_endings_change_nothing(encoding, ending):
     ("data", "error"),
     [(b"select '\xe9';", "byte 9 is not UTF-8"), (b"\n\0", "line 2: a NUL"), (b"\n'" + b"x" * 50, "line 2: .* longer")],
 )
-def test_invalid_text_is_located(data, error, monkeypatch):
+def test_read_error_gives_the_byte_or_line_of_invalid_text(data, error, monkeypatch):
     monkeypatch.setattr(scripts, "MAX_STATEMENT", 40)
     with pytest.raises(InvalidArgument, match=error):
         list(scripts.read(io.BytesIO(data)))

@@ -1,4 +1,4 @@
-"""A connection for each request needs no client for each request."""
+"""Connections share a `Client`, so opening a connection per request does not create a client per request."""
 
 from contextlib import closing, suppress
 
@@ -11,7 +11,7 @@ from raftplug.testing import ThreeNodes
 from support.deployment import Deployment
 
 
-def test_a_process_that_connects_repeatedly_keeps_its_client_until_an_idle_period_or_a_failure(monkeypatch):
+def test_repeated_connects_reuse_a_client_until_it_is_idle_or_retired(monkeypatch):
     def request():
         with closing(connect(three.url)) as db:
             assert db.execute("select 1").fetchall() == [(1,)]
@@ -33,7 +33,7 @@ def test_a_process_that_connects_repeatedly_keeps_its_client_until_an_idle_perio
         assert failed.client._is_closed()
 
 
-def test_a_connection_without_a_url_takes_the_cluster_and_the_group_of_the_environment(monkeypatch):
+def test_connect_without_a_url_reads_the_url_and_group_from_the_environment(monkeypatch):
     with ThreeNodes("sqlite") as three:
         monkeypatch.setenv("RAFTPLUG_REDIS", three.url)
         monkeypatch.setenv("RAFTPLUG_GROUP", "other")
@@ -43,7 +43,7 @@ def test_a_connection_without_a_url_takes_the_cluster_and_the_group_of_the_envir
 
 
 @pytest.mark.slow
-def test_a_pool_replaces_its_connections_after_a_restore_and_after_its_undoing(tmp_path):
+def test_sqlalchemy_pool_reconnects_after_a_restore_and_after_reverting_the_restore(tmp_path):
     sqlalchemy = pytest.importorskip("sqlalchemy")
 
     def run(sql):
@@ -67,7 +67,7 @@ def test_a_pool_replaces_its_connections_after_a_restore_and_after_its_undoing(t
 
 
 @pytest.mark.slow
-def test_a_new_connection_to_a_node_has_its_rotated_key(tmp_path):
+def test_new_connection_to_a_node_works_after_rotate_key(tmp_path):
     groups, old, new = {"default": "sqlite"}, "a" * 16, "b" * 16
     with (
         Node(

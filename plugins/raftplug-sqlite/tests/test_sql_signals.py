@@ -1,4 +1,7 @@
-"""An exception from a signal ends a call at any place, and leaves no ticket, no wrong state and no half transaction."""
+"""A signal handler's exception can interrupt a call anywhere, without leaving a ticket or a partial transaction.
+
+The connection must also remain in a consistent state.
+"""
 
 import io
 import itertools
@@ -21,7 +24,7 @@ ROWS = "select column1 from (values (1), (2), (3))"
 
 
 def sampled(kind):
-    """An attempt takes several transactions, so only every fifth entry is tried, unless SQL_SIGNALS_STEP=1."""
+    """Yield an attempt for every fifth interruption point, since attempts are slow.  SQL_SIGNALS_STEP=1 tries all."""
     for number in itertools.count(1, int(os.environ.get("SQL_SIGNALS_STEP", "5"))):
         yield (attempt := Attempt(number, kind))
         if attempt.place is None:
@@ -34,7 +37,7 @@ def in_block(db):
         db.execute(SECOND)
 
 
-# The statements before the call, the call, and the rows that a commit after it may store with the row 4.
+# The statements before the call, the call, and the sets of rows that a later commit may store along with row 4.
 CALLS = {
     "first write": ([], lambda db: db.execute(FIRST), [[], [2]]),
     "later write": ([FIRST], lambda db: db.execute(SECOND), [[2], [2, 3]]),
@@ -73,7 +76,7 @@ def three(tmp_path_factory):
 
 @pytest.fixture
 def stored(three, open_one, monkeypatch):
-    """Gives and deletes the new rows.  No lease expires, so a ticket that was left behind locks the database."""
+    """Return a function that deletes and returns the new rows.  No lease expires, so a leaked ticket blocks it."""
     monkeypatch.setattr(turns, "LEASE_US", 10**12)
     monkeypatch.setattr(machine, "LEASE_US", 10**12)
     monkeypatch.setattr(readers, "PAGE_BYTES", 2)  # Each row is a page.
@@ -91,7 +94,7 @@ def stored(three, open_one, monkeypatch):
 
 
 @pytest.mark.parametrize("name", CALLS)
-def test_a_connection_goes_on_or_rolls_back(three, stored, name):
+def test_connection_call_interrupted_by_a_signal_continues_or_rolls_back_cleanly(three, stored, name):
     before, call, allowed = CALLS[name]
     for attempt in sampled(TimeLimit):
         with closing(db := connect(three.client, timeout=20)):
@@ -115,7 +118,7 @@ def test_a_connection_goes_on_or_rolls_back(three, stored, name):
 
 
 @pytest.mark.parametrize("name", OF_DATABASE)
-def test_a_database_does_so_too(three, stored, monkeypatch, name):
+def test_database_call_interrupted_by_a_signal_continues_or_rolls_back_cleanly(three, stored, monkeypatch, name):
     if name == "export":
         monkeypatch.setattr(readers, "PAGE_BYTES", 8192)
     is_inside, call = OF_DATABASE[name]
@@ -134,7 +137,7 @@ def test_a_database_does_so_too(three, stored, monkeypatch, name):
         assert stored(attempt) in ([[2, 3]] if has_committed else [[], [2, 3]]), attempt
 
 
-def test_a_cursor_skips_no_row(open_one, stored):
+def test_cursor_iteration_interrupted_by_a_signal_skips_no_row(open_one, stored):
     db = open_one(autocommit=True)
     for attempt in sampled(Timeout):
         cursor, rows = db.execute(ROWS), []
@@ -144,7 +147,7 @@ def test_a_cursor_skips_no_row(open_one, stored):
         assert rows + [a for (a,) in cursor] == [1, 2, 3], attempt
 
 
-def test_connecting_and_closing_harm_no_later_connection(three, stored):
+def test_connect_or_close_interrupted_by_a_signal_does_not_break_later_connections(three, stored):
     node = next(iter(three.nodes.values()))
     for attempt in sampled(TimeLimit):
         with attempt:

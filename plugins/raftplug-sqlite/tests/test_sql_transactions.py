@@ -1,4 +1,4 @@
-"""The driver and the dialect, on three nodes in this process."""
+"""Tests for transactions through the DB-API driver and the SQLAlchemy dialect, on three in-process nodes."""
 
 import gc
 import io
@@ -33,7 +33,7 @@ def engine(three, db):
     return sa.create_engine("sqlite+raftplug://", connect_args={"url": three.client})
 
 
-def test_a_transaction_survives_its_leader(three, db):
+def test_open_transaction_survives_a_leader_crash(three, db):
     db.execute("insert into t values(2)")
     three.kill(leader := wait_until(lambda: three.client.status()["leader"], "a leader"))
     db.execute("insert into t values(3)")
@@ -44,7 +44,7 @@ def test_a_transaction_survives_its_leader(three, db):
 
 
 @pytest.mark.parametrize("isolation_level", [None, ""])
-def test_the_last_rowid_and_changes_belong_to_the_connection(three, db, isolation_level):
+def test_last_insert_rowid_and_changes_are_per_connection(three, db, isolation_level):
     db.isolation_level = isolation_level
     db.execute("insert into t(rowid, a) values(40, 2), (41, 3)")
     db.commit()
@@ -54,12 +54,12 @@ def test_the_last_rowid_and_changes_belong_to_the_connection(three, db, isolatio
 
 
 @pytest.mark.parametrize("between", ["select 1", "insert into t values(1)", "create index ta on t(a)"])
-def test_the_last_rowid_passes_between_the_statements_of_a_request(three, db, between):
+def test_last_insert_rowid_carries_over_between_the_statements_of_a_request(three, db, between):
     statements = ["insert into t(rowid) values(41)", between, "select last_insert_rowid()"]
     assert Database(three.client).execute([(sql, ()) for sql in statements], atomic=False)[-1]["rows"] == [[41]]
 
 
-def test_the_pragmas_that_programs_send_after_connecting_are_taken(db):
+def test_common_connection_setup_pragmas_are_accepted(db):
     assert db.execute("PRAGMA journal_mode = WAL;").fetchone() == ("wal",)
     for each in ("synchronous=NORMAL", "busy_timeout(5000)", "optimize", "user_version", "foreign_keys=ON"):
         db.execute(f"PRAGMA {each}")
@@ -68,7 +68,7 @@ def test_the_pragmas_that_programs_send_after_connecting_are_taken(db):
         db.execute("insert into child values(7)")
 
 
-def test_rows_of_sqlite3_know_their_columns(db):
+def test_sqlite3_row_factory_gives_access_by_column_name(db):
     db.row_factory = sqlite3.Row
     row = db.execute("""select a, a + 1 as "b""; --", count(*) from t""").fetchone()
     assert (row["A"], row[1], dict(row)) == (1, 2, {"a": 1, 'b"; --': 2, "count(*)": 1})
@@ -88,7 +88,7 @@ def test_begin_may_follow_a_query_but_not_a_write_or_another_begin(db, begin):
     assert db.execute("select a from t").fetchall() == [(1,), (5,)]
 
 
-def test_the_arguments_of_sqlite3_are_taken(three, db):
+def test_connect_accepts_isolation_level_none_and_check_same_thread(three, db):
     with closing(connect(three.client, isolation_level=None, check_same_thread=False)) as other:
         other.execute("insert into t values(2)")
     assert db.execute("select a from t").fetchall() == [(1,), (2,)]
@@ -101,17 +101,17 @@ def endless_leases(monkeypatch):
 
 
 @pytest.mark.slow
-def test_a_connection_that_becomes_garbage_rolls_back(three, db, endless_leases):
+def test_garbage_collected_connection_rolls_back_its_transaction(three, db, endless_leases):
     connection = connect(next(iter(three.nodes.values())))
     connection.execute("insert into t values(2)")
     database = weakref.ref(connection._session)
     del connection
-    # One collection may not do: another thread may be collecting, or may still refer to it.
+    # One collection may not suffice: another thread may be collecting, or may still refer to the session.
     wait_until(lambda: database() is None, "it is collected", gc.collect)
     assert db.execute("select a from t").fetchall() == [(1,)]
 
 
-def test_a_thread_that_must_not_wait_can_roll_back(three, db, endless_leases):
+def test_close_rolls_back_even_in_a_node_thread_that_must_not_block(three, db, endless_leases):
     other = connect(three.client)
     other.execute("insert into t values(2)")
     next(iter(three.nodes.values())).read(lambda _: other.close())
@@ -119,7 +119,7 @@ def test_a_thread_that_must_not_wait_can_roll_back(three, db, endless_leases):
 
 
 @pytest.mark.slow
-def test_the_machine_of_a_wrong_group_is_named():
+def test_error_names_the_actual_state_machine_if_the_group_is_not_sqlite():
     with ThreeNodes("kv") as nodes:
         for autocommit in (False, True):
             with pytest.raises(sqlite3.OperationalError, match="runs the state machine 'kv', not 'sqlite'"):
@@ -128,7 +128,7 @@ def test_the_machine_of_a_wrong_group_is_named():
 
 @pytest.mark.slow
 def test_concurrent_writers_lose_no_update(engine, monkeypatch):
-    # A transaction that outlasts either limit leaves the queue, and may then fail.  Other tests are about that.
+    # A transaction that exceeds either limit leaves the queue, and may then fail.  Other tests cover that.
     monkeypatch.setattr(session, "PATIENCE", 60)
     monkeypatch.setattr(session, "_READER_WAITS_S", 60)
 
@@ -146,7 +146,7 @@ def test_concurrent_writers_lose_no_update(engine, monkeypatch):
 
 
 @pytest.mark.slow
-def test_an_idle_reader_gives_way_and_continues_only_if_its_reads_hold(three, db):
+def test_idle_reader_yields_to_writers_and_continues_only_if_its_reads_are_unchanged(three, db):
     other = connect(three.client, autocommit=True)
     db.execute("select a from t where a < 5")
     other.execute("insert into t values(9)")
@@ -159,7 +159,7 @@ def test_an_idle_reader_gives_way_and_continues_only_if_its_reads_hold(three, db
     assert db.execute("select count(*) from t").fetchone() == (3,)
 
 
-def test_the_rest_of_a_rolled_back_transaction_is_not_committed(db):
+def test_statements_and_commit_raise_transaction_ended_after_insert_or_rollback_fails(db):
     with pytest.raises(sqlite3.IntegrityError):
         db.execute("insert or rollback into t values(1)")
     for call in (lambda: db.execute("delete from t"), db.commit):
@@ -168,7 +168,7 @@ def test_the_rest_of_a_rolled_back_transaction_is_not_committed(db):
 
 
 @pytest.mark.slow
-def test_large_answers_and_files_arrive_in_pages(three, db):
+def test_large_results_exports_and_loads_are_transferred_completely(three, db):
     rows = [(number.to_bytes(3000),) for number in range(400)]
     assert db.executemany("insert into t values(?)", rows).rowcount == 400
     cursor, file = db.execute("select a from t where a != 1 order by a"), io.BytesIO()
@@ -250,7 +250,7 @@ def test_a_full_disk_stops_only_its_replica():
 
 
 @pytest.mark.slow
-def test_the_directories_open_after_an_upgrade_of_sqlite():
+def test_data_directories_open_after_a_rolling_sqlite_upgrade_with_accept_sqlite():
     versions, options = set(), {}
 
     class Installed(Machine):

@@ -1,4 +1,4 @@
-"""The isolation level in a URL of SQLAlchemy."""
+"""Tests for the `isolation_level` option in a SQLAlchemy URL."""
 
 import asyncio
 
@@ -15,7 +15,7 @@ def level_of(db):
 
 
 def check_pool(engine, level):
-    """The pool's only connection has this level, and has it again after each use with another."""
+    """Assert that the pool's only connection has this level, and reverts to it after each use with another level."""
     for other in LEVELS:
         with engine.connect() as db:
             assert level_of(db) == level
@@ -25,7 +25,7 @@ def check_pool(engine, level):
 
 
 @pytest.mark.parametrize("text", ["SERIALIZABLE", "snapshot", "READ_COMMITTED", "read+committed", "AUTOCOMMIT"])
-def test_pooled_connections_have_the_level_of_the_url(three, text):
+def test_pooled_connections_have_the_isolation_level_of_the_url(three, text):
     level = text.upper().replace("_", " ").replace("+", " ")
 
     async def check_async_pool():
@@ -38,7 +38,7 @@ def test_pooled_connections_have_the_level_of_the_url(three, text):
 
 
 @pytest.mark.parametrize("in_url", LEVELS)
-def test_an_argument_overrides_the_url(three, in_url):
+def test_engine_and_connect_arguments_override_the_isolation_level_of_the_url(three, in_url):
     def engine(connect_args, **options):
         return sa.create_engine(URL + in_url, connect_args={"url": three.client, **connect_args}, **options)
 
@@ -59,6 +59,6 @@ def test_a_reader_with_read_committed_sees_a_commit_between_its_queries(three, o
 
 @pytest.mark.parametrize("create", [sa.create_engine, create_async_engine])
 @pytest.mark.parametrize("text", ["REPEATABLE_READ", "None", "SNAPSHOT&isolation_level=AUTOCOMMIT"])
-def test_a_wrong_level_is_refused_before_connecting(create, text):
+def test_invalid_isolation_level_in_the_url_is_rejected_before_connecting(create, text):
     with pytest.raises(ValueError, match=r"option isolation_level in the URL: .* is not one of SERIALIZABLE, SNAPSHOT"):
         create(URL + text)

@@ -2,8 +2,8 @@
 
 python plugins/raftplug-sqlite/tests/wagtail_site.py [PAGES]
 
-It needs the programs `wagtail` and `uwsgi`.  It also prints what a page costs, as the mean of PAGES (30), beside
-Django's own SQLite backend on a copy of the database.
+Needs the programs `wagtail` and `uwsgi`.  Also prints the mean cost of publishing a page over PAGES pages (default 30),
+compared with Django's SQLite backend on a copy of the database.
 """
 
 import itertools
@@ -92,7 +92,7 @@ class _NoRedirects(HTTPRedirectHandler):
 
 
 class Editor:
-    """A browser that has logged in, and has a section of its own: concurrent additions to one page can collide."""
+    """A logged-in browser.  Each has a separate site section, since concurrent additions under one page can collide."""
 
     def __init__(self, url, name):
         self.url, self.name, self.slugs, self.workers, self.statements = url, name, [], set(), Counter()
@@ -161,7 +161,7 @@ def serving(site, settings):
         command += [f"--env=DJANGO_SETTINGS_MODULE=mysite.settings.{settings}", f"--logto={site}/{settings}.log"]
         with subprocess.Popen(command, cwd=site, pass_fds=[listener.fileno()], stdin=subprocess.DEVNULL) as master:
             url = f"http://127.0.0.1:{listener.getsockname()[1]}"
-            listener.close()  # If uWSGI ends, requests fail at once.
+            listener.close()  # So that requests fail immediately if uWSGI exits.
             try:
                 yield url, psutil.Process(master.pid)
             except BaseException:
@@ -207,7 +207,7 @@ def restart_under_load(cluster, url):
 
 
 def count_pages(cluster, id):
-    """On one node, once that has caught up."""
+    """Count the published pages on one node, after that node has caught up."""
     sql = "select count(*) from wagtailcore_page where live and title like 'Page editor%'"
     return cluster.client.read({"op": "query", "sql": sql, "parameters": [], "steps": 10**8}, 120, at=id)["rows"][0][0]
 
