@@ -1,7 +1,8 @@
-"""The same random requests to etcd and to the state machine "kv": `python plugins/raftplug-http/tests/etcd_oracle.py`.
+"""Sends the same random requests to etcd and to the "kv" state machine, and compares the responses.
 
-The answers must be equal, but for the ids of clusters and members, for terms, and for times.  It starts the `etcd` that
-is on the path.
+    python plugins/raftplug-http/tests/etcd_oracle.py
+
+The responses must be equal, except for cluster ids, member ids, terms and times.  Starts the `etcd` on the PATH.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ KEYS = [b"a", b"b", b"ba", b"bb", b"c", b"\xff", b"\xff\xff"]
 ENDS = [*KEYS, b"\0"]
 EVERYTHING = {"key": b"\0", "range_end": b"\0"}
 WATCHED = 100
-"""After so many requests the events are compared, too."""
+"""Watch events are compared too, once per this many requests."""
 ROUTES = {
     "range": "/v3/kv/range",
     "put": "/v3/kv/put",
@@ -56,7 +57,7 @@ def b64(data: bytes) -> str:
 
 
 class Draw:
-    """Random requests as JSON, with mistakes among them."""
+    """Generates random JSON requests, some of them invalid."""
 
     def __init__(self, generator: random.Random) -> None:
         self.random = generator
@@ -87,7 +88,7 @@ class Draw:
             request["sort_order"] = self.random.choice(["NONE", "ASCEND", "DESCEND", 0, 1, 2])
             request["sort_target"] = self.random.choice(
                 ["KEY", "CREATE", "MOD", 0, 2, 3]
-            )  # These have no equal values.
+            )  # No two keys tie on these targets.
         for name in ("keys_only", "count_only"):
             if self.chance(0.1):
                 request[name] = True
@@ -124,7 +125,7 @@ class Draw:
         op = self.random.choice(["range", "put", "put", "delete_range", *(["txn"] if depth < 2 else [])])
         request = self.txn(depth + 1) if op == "txn" else getattr(self, op)()
         if op == "delete_range" and request.get("range_end") == b64(b"\0"):
-            del request["range_end"]  # etcd does not notice that such a range has a key that the txn puts.
+            del request["range_end"]  # etcd misses an overlap of such a range with a put in the same txn.
         return {f"request_{op}": request}
 
     def txn(self, depth: int = 0) -> dict[str, Any]:
@@ -135,7 +136,7 @@ class Draw:
         }
 
     def compact(self) -> dict[str, Any]:
-        # Otherwise etcd compacts in the background, beside the next requests.
+        # Without "physical", etcd compacts in the background, concurrently with the next requests.
         return {"revision": str(self.revision - self.random.randrange(-1, 20)), "physical": True}
 
     def lease_grant(self) -> dict[str, Any]:
@@ -159,7 +160,7 @@ class Draw:
 
 
 def in_camel_case(request: Any) -> Any:
-    """A request with the other spelling of its names: rangeEnd for range_end."""
+    """Return the request with camel-case field names: rangeEnd for range_end."""
     if type(request) is list:
         return [in_camel_case(each) for each in request]
     if type(request) is not dict:
@@ -168,7 +169,7 @@ def in_camel_case(request: Any) -> Any:
 
 
 class Ours:
-    """The state machine without a group."""
+    """Drives the state machine directly, without a Raft group."""
 
     def __init__(self) -> None:
         self.machine = Machine()
@@ -196,7 +197,7 @@ class Ours:
 
 
 class Etcd:
-    """A process of etcd with one member, and its gateway."""
+    """A client of a single-member etcd's HTTP gateway."""
 
     def __init__(self, url: str) -> None:
         self.connection = http.client.HTTPConnection(url.removeprefix("http://"))
@@ -206,11 +207,11 @@ class Etcd:
         answer = json.loads(self.connection.getresponse().read())
         for name in ("cluster_id", "member_id", "raft_term"):
             answer.get("header", {}).pop(name, None)
-        answer.get("leases", []).sort(key=lambda lease: int(lease["ID"]))  # etcd has the order of their ends.
+        answer.get("leases", []).sort(key=lambda lease: int(lease["ID"]))  # etcd orders them by expiry.
         return answer
 
     def events(self, first: int, count: int) -> list[Any]:
-        """So many events from a revision on, as a watch has them."""
+        """Watch from revision `first` until `count` events have arrived, and return them."""
         fields = {name: b64(value) for name, value in EVERYTHING.items()}
         request = {"create_request": {**fields, "start_revision": first, "prev_kv": True}}
         self.connection.request("POST", "/v3/watch", json.dumps(request))
@@ -258,7 +259,7 @@ def compare(url: str, seed: int, count: int, ours: Any = None) -> Counter[str]:
         expected, found = theirs.ask(op, request), ours.ask(op, request)
         for answer in (expected, found) if op == "lease" else ():
             answer["TTL"] = str(min(0, int(answer["TTL"])))  # It depends on time.
-            answer.get("keys", []).sort()  # etcd has no order.
+            answer.get("keys", []).sort()  # etcd returns them in arbitrary order.
         counts[op] += 1
         counts["errors"] += "error" in expected
         assert found == expected, f"request {number} of seed {seed}: {op} {json.dumps(request)}\n{found}\n{expected}"
@@ -272,7 +273,7 @@ def compare(url: str, seed: int, count: int, ours: Any = None) -> Counter[str]:
 
 
 def compare_seed(seed: int, count: int) -> Counter[str]:
-    """Compare the answers of a new etcd."""
+    """Run the comparison against a fresh etcd."""
     with etcd() as url:
         return compare(url, seed, count)
 

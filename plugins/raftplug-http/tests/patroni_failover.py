@@ -1,11 +1,11 @@
-"""Patroni with three nodes as its etcd: PostgreSQL fails over, also while a leader of the nodes is killed.
+"""Checks PostgreSQL failover under Patroni, with three raftplug nodes in place of etcd.
 
     apt-get install patroni postgresql
     python plugins/raftplug-http/tests/patroni_failover.py
 
-Rows are inserted all the time, with synchronous replication.  Each round kills the primary and its Patroni; from the
-second round on the leader of the nodes, too, just before Patroni's lease ends.  It is a failure if the replica is not
-promoted, an acknowledged row is missing, both are primaries, or the old primary does not rejoin.
+Rows are inserted continuously, with synchronous replication.  Each round kills the primary and its Patroni.  From the
+second round on, the Raft leader is killed too, just before Patroni's lease expires.  The run fails if the replica is
+not promoted, an acknowledged row is missing, both servers are primaries, or the old primary does not rejoin.
 """
 
 from __future__ import annotations
@@ -36,13 +36,13 @@ from support.ports import free_ports
 from support.waiting import wait_until
 
 IDS = ("n1", "n2", "n3")
-TTL_S = 20  # The least that Patroni takes.
+TTL_S = 20  # Patroni's minimum.
 PATIENCE_S = 120.0
 started_at = time.monotonic()
 
 
 def tell(text: str) -> None:
-    """Print what happens, and when."""
+    """Print a progress line with the elapsed time."""
     click.echo(f"{time.monotonic() - started_at:6.1f} s  {text}")
 
 
@@ -64,7 +64,7 @@ class Nodes(NodeProcesses):
 
 
 class Postgres:
-    """A PostgreSQL under Patroni, which are run by the user "postgres" if this one is root."""
+    """A PostgreSQL server under Patroni.  If this script runs as root, both run as the user "postgres"."""
 
     def __init__(self, name: str, directory: Path, nodes: Nodes, patroni: str, binaries: str) -> None:
         self.name = name
@@ -98,7 +98,7 @@ class Postgres:
                 "authentication": {"superuser": {"username": "postgres"}, "replication": {"username": "postgres"}},
             },
         }
-        Path(self._command[1]).write_text(json.dumps(settings))  # It is YAML, too.
+        Path(self._command[1]).write_text(json.dumps(settings))  # JSON is valid YAML.
         self.start()
 
     def start(self) -> None:
@@ -109,7 +109,7 @@ class Postgres:
             )
 
     def kill(self) -> None:
-        """End both as a crash does."""
+        """Kill Patroni and PostgreSQL with SIGKILL."""
         self._process.kill()
         self._process.wait()
         file = self.directory / "data" / "postmaster.pid"
@@ -121,13 +121,13 @@ class Postgres:
                     os.kill(int(process), signal.SIGKILL)
 
     def state(self) -> dict[str, Any]:
-        """What Patroni says of itself; empty if it does not answer."""
+        """Return Patroni's status, or an empty dict if Patroni does not respond."""
         with suppress(OSError, ValueError), urllib.request.urlopen(f"{self._url}/patroni", timeout=2) as answer:
             return dict(json.load(answer))
         return {}
 
     def is_primary(self) -> bool:
-        """Whether it takes writes."""
+        """Whether this server is a running primary."""
         found = self.state()
         return found.get("role") in ("primary", "master") and found.get("state") == "running"
 
@@ -144,7 +144,7 @@ class Postgres:
 
 
 class Writer(threading.Thread):
-    """Inserts numbers, and keeps those that were acknowledged.  It also looks whether there is one primary at most."""
+    """Inserts numbers and records the acknowledged ones.  Also records any row that both servers accept."""
 
     def __init__(self, both: list[Postgres]) -> None:
         super().__init__(daemon=True)
@@ -166,7 +166,7 @@ class Writer(threading.Thread):
 
 
 def fail_over(both: list[Postgres], nodes: Nodes, writer: Writer, with_leader: bool) -> None:
-    """Kill the primary, and wait until the other one has its place, and it is the other's replica."""
+    """Kill the primary, then wait until the replica is promoted and the old primary has rejoined as a replica."""
     old = next(each for each in both if each.is_primary())
     new = next(each for each in both if each is not old)
     wait_for(new.is_synchronous, f"{new.name} replicates synchronously")
@@ -228,7 +228,7 @@ def main(rounds: int, patroni: str, keep: bool) -> None:
 
 if __name__ == "__main__":
     if os.geteuid() == 0 and not Path("/dev/shm").stat().st_mode & 0o002:
-        # Patroni, as the user postgres, needs semaphores for an election: these processes get a /dev/shm of their own.
+        # Patroni, as the user postgres, needs semaphores for an election, so mount a private, writable /dev/shm.
         mounted = 'mount -t tmpfs -o size=256m,mode=1777 tmpfs /dev/shm && exec "$@"'
         os.execvp("unshare", ["unshare", "--mount", "sh", "-c", mounted, "sh", sys.executable, *sys.argv])
     main()

@@ -1,4 +1,4 @@
-"""Nodes with HTTP, for tests."""
+"""Test helpers: in-process nodes that serve HTTP, and a minimal HTTP client."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ class Served:
     """Nodes of one cluster in this process, which serve HTTP.
 
     Args:
-        directory: for their data.
-        count: of nodes.
-        more: parameters of their URLs.
-        scheme: of their URLs.
-        machine: makes a state machine.
+        directory: holds the nodes' data directories.
+        count: the number of nodes.
+        more: the query string to append to each node's `serve` URL.
+        scheme: "http" or "https".
+        machine: the state machine factory.
     """
 
     def __init__(
@@ -43,7 +43,7 @@ class Served:
         self._hub = f"memory://served-{os.urandom(8).hex()}"
 
     def start(self, id: str, *, join: bool = False) -> None:
-        """Start a node, also again, or one that waits to join."""
+        """Start or restart a node.  With `join`, a new node waits to be added instead of bootstrapping."""
         data_dir = self._directory / str(id)
         options: dict[str, Any] = {"state_machine": self._machine(), "serve": [self.urls[id] + self._more]}
         if not data_dir.exists():
@@ -64,7 +64,7 @@ def served(
     machine: Callable[[], StateMachine] = Machine,
     ids: Any = None,
 ) -> Iterator[Served]:
-    """Run nodes until the end of the block; with http, each answers when it begins."""
+    """Run nodes until the end of the block.  With http, first wait until every node is ready."""
     cluster = Served(directory, count, more, scheme, machine)
     cluster.urls = dict(zip(ids or cluster.urls, cluster.urls.values(), strict=True))
     try:
@@ -94,7 +94,7 @@ def wait_until_ready(url: str, context: ssl.SSLContext | None = None) -> None:
 def ask(
     url: str, data: Any = None, *, method: str | None = None, headers: Mapping[str, str] | None = None
 ) -> tuple[int, Any]:
-    """The status and the body of an answer; without a body None."""
+    """Send a request, and return the status and the body: parsed JSON, else text, or None if it is empty."""
     body = data if data is None or type(data) is bytes else json.dumps(data).encode()
     request = urllib.request.Request(url, body, dict(headers or {}), method=method)
     try:

@@ -1,4 +1,7 @@
-"""Rights of tokens, token files, and access settings."""
+"""Tests for token rights, token files, and the access options of the `serve` URL.
+
+The `cluster` fixture is one node that accepts the tokens READER, WRITER and ADMIN.
+"""
 
 import random
 import re
@@ -36,7 +39,7 @@ def cluster(tmp_path_factory):
 
 
 @pytest.mark.slow
-def test_every_route_requires_its_right_whatever_a_key_is_called(cluster):
+def test_every_route_requires_its_token_right_even_if_a_key_is_named_like_a_route(cluster):
     endpoints = application(cluster.nodes["n1"], "default").endpoints
     names = ["watch", "kv/range", "app/auth/authenticate", "v3/auth/authenticate", "../healthz", "healthz", "a%0A"]
     requests = {(min(each.methods), each.path.replace("{key:path}", name)) for each in endpoints for name in names}
@@ -50,7 +53,7 @@ def test_every_route_requires_its_right_whatever_a_key_is_called(cluster):
     assert ask(f"{cluster.urls['n1']}/other/auth/authenticate")[0] == 401
 
 
-def test_a_token_is_accepted_as_clients_send_it(cluster):
+def test_token_from_authenticate_is_accepted_bare_or_as_bearer_but_not_as_basic(cluster):
     url = cluster.urls["n1"]
     token = ask(f"{url}/v3/auth/authenticate", {"name": "root", "password": WRITER})[1]["token"]
     for scheme, status in {"": 200, "Bearer ": 200, "bearer ": 200, "BEARER  ": 200, "Basic ": 401}.items():
@@ -58,7 +61,7 @@ def test_a_token_is_accepted_as_clients_send_it(cluster):
     assert ask(f"{url}/v3/auth/authenticate", {"name": "root", "password": "guess"})[0] == 400
 
 
-def test_a_token_file_means_the_same_however_an_editor_saves_it(tmp_path):
+def test_read_tokens_ignores_encoding_line_endings_whitespace_and_comments(tmp_path):
     choose, file = random.Random(1).choice, tmp_path / "tokens"
     for _ in range(200):
         lines = [ADMIN + choose(["", " admin"]), READER + choose([" read", "\tREAD"]), f"{WRITER}  write"]
@@ -76,7 +79,7 @@ def test_a_token_file_means_the_same_however_an_editor_saves_it(tmp_path):
         ("\n#\n", "has no token"),
     ],
 )
-def test_an_invalid_token_file_is_one_error_that_quotes_no_token(tmp_path, content, text):
+def test_read_tokens_rejects_an_invalid_file_without_quoting_a_token(tmp_path, content, text):
     (tmp_path / "tokens").write_text(content)
     with pytest.raises(InvalidArgument, match=text) as raised:
         read_tokens(str(tmp_path / "tokens"))
@@ -104,19 +107,19 @@ def test_an_invalid_token_file_is_one_error_that_quotes_no_token(tmp_path, conte
         ("http://127.0.0.1?streams=many", "streams: invalid number 'many'"),
     ],
 )
-def test_a_wrong_or_ineffective_setting_is_refused(url, text):
+def test_check_rejects_a_serve_url_with_an_invalid_unsafe_or_ineffective_option(url, text):
     with pytest.raises(InvalidArgument, match=text):
         check(url)
 
 
-def test_a_wrong_setting_stops_the_node_before_it_writes_anything(tmp_path):
+def test_missing_token_file_fails_node_startup_before_any_file_is_written(tmp_path):
     with pytest.raises(InvalidArgument, match="token file"), served(tmp_path, more=f"?tokens={tmp_path}/missing"):
         pass
     assert not list(tmp_path.iterdir())
 
 
 @pytest.mark.slow
-def test_idle_connections_make_room_and_a_reload_revokes_a_token(tmp_path):
+def test_idle_connections_do_not_block_new_ones_and_reload_revokes_a_removed_token(tmp_path):
     file = tmp_path / "tokens"
     file.write_text(WRITER)
     with served(tmp_path, more=f"?tokens={file}&requests=4&streams=1") as cluster, ExitStack() as stack:
@@ -148,7 +151,7 @@ def test_idle_connections_make_room_and_a_reload_revokes_a_token(tmp_path):
 
 
 class Quoting(Machine):
-    """Quotes its data wherever a machine can report trouble."""
+    """A machine that leaks its data in a problem report and in a gauge error."""
 
     def __init__(self, data):
         super().__init__()
@@ -162,7 +165,7 @@ class Quoting(Machine):
 
 
 @pytest.mark.slow
-def test_a_token_shows_the_problems_of_another_group_without_its_data(tmp_path):
+def test_status_shows_the_problems_of_another_group_but_hides_its_data(tmp_path):
     (tmp_path / "tokens").write_text(ADMIN)
     url = f"http://127.0.0.1:{free_ports(1)[0]}"
     groups = {"default": Quoting("own-key"), "other": Quoting("secret-key")}

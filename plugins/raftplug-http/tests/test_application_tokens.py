@@ -35,7 +35,7 @@ async def is_accepted(app, password):
 @pytest.mark.parametrize(
     "tokens", [lambda: "secret", lambda: "other,secret\n", lambda: iter(["secret"]), lambda: ["secret"]]
 )
-def test_application_accepts_only_a_whole_token_every_time(tokens, node):
+def test_authenticate_accepts_only_a_whole_token_given_as_a_string_list_or_iterator(tokens, node):
     async def attempts():
         app = application(node, "default", tokens())
         return [await is_accepted(app, password) for password in ("secret", "sec", "", "secret")]

@@ -1,4 +1,4 @@
-"""The metrics of requests, and every query of deploy/dashboard.json in a real Prometheus."""
+"""Tests the request metrics, and runs every query of deploy/dashboard.json in a real Prometheus."""
 
 import contextlib
 import json
@@ -35,7 +35,7 @@ class Slow(StateMachine):
 
 @pytest.fixture
 def cluster(tmp_path):
-    """Three nodes by their HTTP addresses.  A backup is old at once, so that there is a problem to show."""
+    """Three nodes, keyed by HTTP address.  Backups count as old after a second, so there is a problem to show."""
     addresses = [f"127.0.0.1:{port}" for port in etcd_oracle.free_ports(3)]
     settings = Settings(max_backup_age_ms=1000, election_timeout_ms=2000, archive_dir=tmp_path / "archive")
     common = {"peers": IDS, "url": f"memory://meters-{tmp_path.name}", "bootstrap": True, "settings": settings}
@@ -54,7 +54,7 @@ def cluster(tmp_path):
 
 
 @pytest.mark.slow
-def test_batched_http_requests_count_once_each_and_monitoring_does_not(cluster):
+def test_request_metrics_count_each_batched_request_once_and_omit_monitoring_routes(cluster):
     urls = [f"http://{address}" for address in cluster]
     calls = [(f"{url}/v3/kv/put", {"key": "YQ==", "value": "YQ=="}) for url in urls] * 40
     calls += [(f"{url}/v3/kv/range", {"key": "YQ=="}) for url in urls] * 30
@@ -97,7 +97,7 @@ def prometheus(cluster, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.process
-def test_every_query_of_the_dashboard_has_data_and_the_requests_are_right(cluster, prometheus):
+def test_every_dashboard_query_returns_data_and_request_panels_match_the_real_load(cluster, prometheus):
     dashboard, window_s = json.loads(DASHBOARD.read_text()), 3600
 
     def filled(text, group):

@@ -1,4 +1,4 @@
-"""etcd's clients get etcd's answers from a node."""
+"""Tests that the /v3 routes respond like etcd's HTTP gateway, and tests /metrics."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from support.extras import import_large
 
 @pytest.fixture(scope="module")
 def url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    """The gateway of a group with one node."""
+    """The base URL of a single-node cluster."""
     with served(tmp_path_factory.mktemp("node")) as cluster:
         yield cluster.urls["n1"]
 
@@ -42,7 +42,7 @@ def b64(text: str) -> str:
     return base64.b64encode(text.encode()).decode()
 
 
-def test_the_lines_of_etcds_documentation_work(url: str) -> None:
+def test_range_returns_the_value_and_revision_of_a_put(url: str) -> None:
     status, put = post(f"{url}/v3/kv/put", {"key": "Zm9v", "value": "YmFy"})
     assert status == 200 and put["header"].keys() == {"cluster_id", "member_id", "raft_term", "revision"}
     _, found = post(f"{url}/v3/kv/range", {"key": "Zm9v"})
@@ -64,7 +64,7 @@ def test_the_lines_of_etcds_documentation_work(url: str) -> None:
         ("watch", {"progress_request": {}}, 400, 3, "field create_request"),
     ],
 )
-def test_a_bad_request_gets_etcds_status_and_code(
+def test_invalid_request_gets_the_http_status_and_error_code_of_etcd(
     url: str, route: str, request_: Any, status: int, code: int, text: str
 ) -> None:
     found, answer = post(f"{url}/v3/{route}", request_)
@@ -72,7 +72,7 @@ def test_a_bad_request_gets_etcds_status_and_code(
 
 
 @pytest.mark.parametrize("create", ["create_request", "createRequest"])
-def test_a_watch_is_a_stream_of_events_and_ends_if_its_revision_was_compacted(url: str, create: str) -> None:
+def test_watch_streams_events_and_is_canceled_if_its_start_revision_was_compacted(url: str, create: str) -> None:
     key = b64("watched")
     first = int(post(f"{url}/v3/kv/put", {"key": key})[1]["header"]["revision"])
     body = json.dumps({create: {"key": key, "start_revision": first, "prev_kv": True}}).encode()
@@ -91,7 +91,7 @@ def test_a_watch_is_a_stream_of_events_and_ends_if_its_revision_was_compacted(ur
         assert stream.readline() == b""
 
 
-def test_changes_that_arrive_together_have_each_their_own_answer(url: str) -> None:
+def test_concurrent_puts_and_txns_each_get_their_own_status_and_revision(url: str) -> None:
     requests: list[tuple[str, Any, int]] = []
     for number in range(20):
         key = b64(f"together/{number}")
@@ -119,7 +119,7 @@ def test_changes_that_arrive_together_have_each_their_own_answer(url: str) -> No
     }
 
 
-def test_metrics_have_the_state_and_the_work_of_the_node(url: str) -> None:
+def test_metrics_include_raft_state_latency_histograms_and_process_memory(url: str) -> None:
     with urllib.request.urlopen(f"{url}/metrics", timeout=30) as answer:
         text = answer.read().decode()
     found = {line.partition("{")[0].partition(" ")[0] for line in text.splitlines() if not line.startswith("#")}
@@ -131,7 +131,7 @@ def test_metrics_have_the_state_and_the_work_of_the_node(url: str) -> None:
 
 
 @pytest.mark.parametrize("accept", [None, "*/*", "text/plain;version=0.0.4", "application/openmetrics-text,*/*;q=0.1"])
-def test_metrics_declare_the_text_format_that_every_scraper_accepts(url, accept):
+def test_metrics_use_prometheus_text_format_regardless_of_the_accept_header(url, accept):
     request = urllib.request.Request(f"{url}/metrics", headers={"Accept": accept} if accept else {})
     with urllib.request.urlopen(request, timeout=30) as answer:
         assert answer.headers["Content-Type"] == "text/plain; version=0.0.4; charset=utf-8"
@@ -139,7 +139,7 @@ def test_metrics_declare_the_text_format_that_every_scraper_accepts(url, accept)
 
 @pytest.mark.process
 @pytest.mark.slow
-def test_etcd3gw_passes_its_own_tests(url: str) -> None:
+def test_etcd3gw_test_suite_passes_against_the_gateway(url: str) -> None:
     import_large("etcd3gw")
     port = url.rpartition(":")[2]
     command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", "-c", os.devnull]
@@ -157,6 +157,6 @@ def test_etcd3gw_passes_its_own_tests(url: str) -> None:
 @pytest.mark.skipif(shutil.which("etcd") is None, reason="etcd is not installed")
 @pytest.mark.slow
 @pytest.mark.every_commit
-def test_the_answers_are_etcds() -> None:
+def test_kv_machine_answers_random_gateway_requests_like_a_real_etcd() -> None:
     with etcd_oracle.etcd() as address:
         assert etcd_oracle.compare(address, 99, 2_000)["txn"] > 100

@@ -1,4 +1,4 @@
-"""The gateway's locks, elections, and streams with several requests."""
+"""Tests for the etcd gateway's locks, elections and multi-request watch streams, mostly on one shared node."""
 
 import asyncio
 import json
@@ -42,7 +42,7 @@ def contend(url, lease):
     return closing(connection)
 
 
-def test_a_lock_passes_over_waiters_that_disconnected_or_expired(url):
+def test_unlock_skips_waiters_that_disconnected_or_lost_their_lease(url):
     key = post(url, "lock/lock", name=b64(b"l"))["key"]
     with contend(url, 1) as gone, contend(url, 2) as expired, contend(url, 3) as last:
         gone.close()
@@ -54,7 +54,7 @@ def test_a_lock_passes_over_waiters_that_disconnected_or_expired(url):
         assert (won["key"], won["header"]["revision"]) == (b64(b"l/3"), released)
 
 
-def test_an_observer_sees_each_leader_and_value(url):
+def test_election_observe_streams_each_new_leader_and_proclaimed_value(url):
     name, values = b64(b"e"), [b64(each) for each in (b"1", b"2", b"3")]
     assert post(url, "election/leader", name=name)["error"] == "election: no leader"
     leader = post(url, "election/campaign", name=name, value=values[0])["leader"]
@@ -68,7 +68,7 @@ def test_an_observer_sees_each_leader_and_value(url):
     assert [json.loads(each)["result"]["kv"]["value"] for each in lines] == values
 
 
-def test_a_body_may_have_several_watches_and_idle_ones_get_progress(url, monkeypatch):
+def test_watch_body_may_create_several_watches_and_progress_notify_applies_per_watch(url, monkeypatch):
     monkeypatch.setattr(Watches, "progress_s", 0.05)
     revision = post(url, "kv/put", key="YQ==", value=b64(bytes(1536 << 10)))["header"]["revision"]
     requests = [{"create_request": {"key": "Yg==", "watch_id": id, "progress_notify": id == 8}} for id in (7, 8)]
@@ -79,7 +79,7 @@ def test_a_body_may_have_several_watches_and_idle_ones_get_progress(url, monkeyp
 
 
 @pytest.mark.parametrize("parts", [[], [b'{"key": "YQ=="}']])
-def test_a_body_that_is_cut_off_is_no_request(parts):
+def test_data_of_rejects_a_body_if_the_client_disconnects_before_its_end(parts):
     messages = iter([*({"body": each, "more_body": True} for each in parts), {"type": "http.disconnect"}])
     with pytest.raises(InvalidRequest, match="before the end"):
         asyncio.run(data_of(lambda: asyncio.sleep(0, next(messages))))
@@ -87,7 +87,7 @@ def test_a_body_that_is_cut_off_is_no_request(parts):
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("op", ["lock", "campaign"])
-def test_a_grant_that_meets_a_disconnect_is_withdrawn(op, monkeypatch):
+def test_lock_or_campaign_is_released_if_the_client_disconnects_as_it_is_granted(op, monkeypatch):
     async def run():
         async def response(*_, **__):
             messages.put_nowait({"type": "http.disconnect"})

@@ -1,4 +1,4 @@
-"""No input gets status 500, and the usual forms of input are accepted."""
+"""Tests that no HTTP input causes a server error, and that common variations of valid input are accepted."""
 
 import base64
 import http.client
@@ -25,7 +25,7 @@ TEXT = st.sampled_from(
 
 
 def fields(required=None, **optional):
-    """Objects of well-typed fields, some with one odd value."""
+    """A strategy for JSON objects with well-typed fields, in which one value may be replaced by one from ODD."""
     typed = st.fixed_dictionaries(required or {}, optional=optional)
     names = st.sampled_from([*(required or ()), *optional, "\ud800"])
     return typed | st.builds(lambda found, name, value: {**found, name: value}, typed, names, ODD)
@@ -52,7 +52,7 @@ BODIES = {
 
 @pytest.fixture(scope="module")
 def url(tmp_path_factory):
-    """A node that must log no error: a stream can fail after its status was sent."""
+    """The URL of a node.  Fails if the node logs an error, since a stream can fail after its status was sent."""
     handler, errors = logging.Handler(logging.ERROR), []
     handler.emit = lambda record: errors.append(handler.format(record))
     with served(tmp_path_factory.mktemp("input")) as cluster:
@@ -72,7 +72,7 @@ def status(url, *request):
 @seeded
 @given(data=st.data(), path=st.sampled_from(list(BODIES)))
 @pytest.mark.slow
-def test_no_body_is_a_server_error(url, data, path):
+def test_random_request_bodies_never_get_status_5xx(url, data, path):
     body = data.draw(BODIES[path] | ODD | st.binary(max_size=8))
     assert status(url, "POST", path, body if type(body) is bytes else json.dumps(body).encode()) < 500
 
@@ -86,13 +86,13 @@ def test_no_body_is_a_server_error(url, data, path):
     headers=st.dictionaries(st.sampled_from(["Host", "Origin", "Authorization", "Last-Event-ID"]), TEXT, max_size=1),
 )
 @pytest.mark.slow
-def test_no_path_query_or_header_is_a_server_error(url, method, path, query, headers):
+def test_random_paths_queries_and_headers_never_get_status_5xx(url, method, path, query, headers):
     pairs = "&".join(f"{name}={quote(value, encoding='latin-1')}" for name, value in query.items())
     assert status(url, method, f"{path}?{pairs}", None, headers) < 500
 
 
 @pytest.mark.parametrize("depth", [1, 48, 49, 300, 20_000])
-def test_a_nested_txn_is_executed_or_refused_whole(url, depth):
+def test_nested_txn_runs_up_to_depth_48_and_is_rejected_without_effect_beyond(url, depth):
     ask(f"{url}/key", {"a": "old"})
     inner = '{"success":[{"request_put":{"key":"YQ==","value":"bmV3"}},{"request_range":{"key":"YQ=="}}]}'
     body = '{"success":[{"request_txn":' * (depth - 1) + inner + "}]}" * (depth - 1)
@@ -101,23 +101,23 @@ def test_a_nested_txn_is_executed_or_refused_whole(url, depth):
 
 
 @pytest.mark.parametrize("pairs", [{"a": "\ud800"}, {"\udfff": "a"}])
-def test_a_lone_surrogate_is_named(url, pairs):
+def test_post_key_error_reports_a_lone_surrogate_in_a_key_or_value(url, pairs):
     assert "lone surrogate" in ask(f"{url}/key", pairs)[1]["error"]
 
 
-def test_wrapped_base64_and_a_byte_order_mark_are_accepted(url):
+def test_put_accepts_line_wrapped_base64_and_a_byte_order_mark(url):
     body = json.dumps({"key": "YQ==\r\n", "value": base64.encodebytes(b"x" * 100).decode()})
     assert ask(f"{url}/v3/kv/put", body.encode("utf-8-sig"))[0] == 200
     assert ask(f"{url}/key/a")[1] == {"a": "x" * 100}
 
 
-def test_a_path_addresses_exactly_its_key(url):
+def test_delete_key_does_not_confuse_a_newline_or_invalid_utf_8_with_another_key(url):
     ask(f"{url}/key", {"k": "1", "k\n": "2", "k\ufffd": "3"})
     assert [ask(f"{url}/key/{key}", method="DELETE")[0] for key in ("k%0A", "k%FF")] == [200, 400]
     assert [each["value"] for each in ask(f"{url}/keys?prefix=k")[1]["keys"]] == ["1", "3"]
 
 
-def test_a_group_with_another_machine_gets_no_kv_request_and_no_server_error(tmp_path):
+def test_kv_routes_fail_without_status_5xx_or_a_transition_if_the_machine_is_not_kv(tmp_path):
     applied = []
 
     class Other(StateMachine):

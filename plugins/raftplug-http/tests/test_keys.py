@@ -1,4 +1,7 @@
-"""hraftd's routes, and changes of keys as server-sent events."""
+"""Tests for the hraftd-style routes (/key, /join, /status), /keys, and the server-sent events of /watch.
+
+Most tests share the three nodes of the `cluster` fixture.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Served]:
 
 
 def changes(url: str, count: int, **headers: str) -> list[tuple[int, Any]]:
-    """The first events of a stream: id and data."""
+    """Return the first `count` events of a stream, as (id, data) pairs."""
     found, id = [], 0
     with urllib.request.urlopen(urllib.request.Request(url, headers=headers), timeout=30) as stream:
         while len(found) < count:
@@ -37,7 +40,7 @@ def changes(url: str, count: int, **headers: str) -> list[tuple[int, Any]]:
     return found
 
 
-def test_a_key_that_was_written_on_one_node_is_read_on_each(cluster: Served) -> None:
+def test_key_routes_show_a_write_or_delete_on_other_nodes(cluster: Served) -> None:
     one, *others = cluster.urls.values()
     assert ask(f"{one}/key", {"user/é": "1", "b": "2"}) == (200, None)
     for url in others:
@@ -57,10 +60,10 @@ def test_keys_route_builds_only_the_rows_within_its_limit(cluster, monkeypatch):
     assert built == [each["key"] for each in listing["keys"]] == ["limited/000", "limited/001", "limited/002"]
 
 
-def test_keys_are_listed_by_their_beginning(cluster: Served) -> None:
+def test_keys_route_filters_by_prefix_honors_limit_and_escapes_binary_data(cluster: Served) -> None:
     url = cluster.urls["n1"]
     ask(f"{url}/key", {"l/1": "one", "l/2": "two", "m": "three"})
-    ask(f"{url}/v3/kv/put", {"key": "bC//", "value": "/w=="})  # Bytes that are no text.
+    ask(f"{url}/v3/kv/put", {"key": "bC//", "value": "/w=="})  # Invalid UTF-8.
     status, found = ask(f"{cluster.urls['n2']}/keys?prefix=l/")
     one, two, other = found["keys"]
     assert (status, found["count"], one["value"], two["key"]) == (200, 3, "one", "l/2")
@@ -90,14 +93,14 @@ def test_keys_are_listed_by_their_beginning(cluster: Served) -> None:
         ("watch?after=-1", None, "GET", 400),
     ],
 )
-def test_a_bad_request_gets_hraftds_status_and_changes_nothing(
+def test_invalid_request_gets_the_http_status_of_hraftd_and_changes_nothing(
     cluster: Served, path: str, data: Any, method: str, status: int
 ) -> None:
     url = cluster.urls["n1"]
 
     def state() -> Any:
         _, found = ask(f"{url}/v3/kv/range", {"key": "AA==", "range_end": "AA=="})
-        del found["header"]["raft_term"]  # A busy machine may elect another leader.
+        del found["header"]["raft_term"]  # A busy host may cause an election.
         return found
 
     before = state()
@@ -105,7 +108,7 @@ def test_a_bad_request_gets_hraftds_status_and_changes_nothing(
     assert state() == before
 
 
-def test_a_watch_resumes_after_its_last_event_on_another_node(cluster: Served) -> None:
+def test_watch_resumes_from_last_event_id_on_another_node(cluster: Served) -> None:
     one, other, _ = cluster.urls.values()
     ((start, first),) = changes(f"{one}/watch?prefix=w/", 1)
     assert first == {"revision": start, "set": {}, "deleted": []}
@@ -121,7 +124,7 @@ def test_a_watch_resumes_after_its_last_event_on_another_node(cluster: Served) -
     assert changes(f"{other}/watch?prefix=w/&after=0", 2, **{"Last-Event-ID": str(start + 1)}) == expected[1:]
 
 
-def test_a_watch_of_what_was_compacted_is_gone(cluster: Served) -> None:
+def test_watch_after_a_compacted_revision_gets_status_410(cluster: Served) -> None:
     url = cluster.urls["n1"]
     ask(f"{url}/key", {"c": "1"})
     revision = int(ask(f"{url}/v3/kv/put", {"key": "Yw=="})[1]["header"]["revision"])
@@ -132,8 +135,8 @@ def test_a_watch_of_what_was_compacted_is_gone(cluster: Served) -> None:
 
 
 @pytest.mark.slow
-def test_slow_readers_delay_no_other_request(cluster: Served) -> None:
-    """Streams that are not read, of more than the buffers of the sockets take."""
+def test_unread_watch_streams_block_neither_writes_nor_other_watches(cluster: Served) -> None:
+    """Each unread stream is sent more data than its socket buffers can hold."""
     url = cluster.urls["n1"]
     with contextlib.ExitStack() as slow:
         for _ in range(20):
@@ -149,7 +152,7 @@ def test_slow_readers_delay_no_other_request(cluster: Served) -> None:
         assert seen[1][1]["set"] == {"fast": "1"}
 
 
-def test_the_status_of_any_node_has_all_nodes_and_their_urls(cluster: Served) -> None:
+def test_status_and_member_list_of_every_node_show_all_nodes_with_their_urls(cluster: Served) -> None:
     for id, url in cluster.urls.items():
         status, found = ask(f"{url}/status")
         assert status == 200 and found["me"] == {"id": id, "address": url}
@@ -161,7 +164,7 @@ def test_the_status_of_any_node_has_all_nodes_and_their_urls(cluster: Served) ->
 
 
 @pytest.mark.slow
-def test_a_node_joins_by_a_request(tmp_path: Path) -> None:
+def test_post_join_adds_a_waiting_node_to_the_cluster(tmp_path: Path) -> None:
     with served(tmp_path) as cluster:
         (port,) = etcd_oracle.free_ports(1)
         first, new = cluster.urls["n1"], f"http://127.0.0.1:{port}"

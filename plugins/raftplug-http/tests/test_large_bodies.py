@@ -1,4 +1,7 @@
-"""What can be written can be read back, and no client's bodies take unbounded memory."""
+"""Tests that large responses arrive complete, and that request and response bodies use bounded memory.
+
+The `url` fixture is a node that holds 400 values of 30 kB each.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +35,7 @@ def url(tmp_path):
 
 
 def opened(url, path, body=None, headers=()):
-    """A response whose body is still to be read, and does not fit into the socket."""
+    """Return a response with its body unread.  A small receive buffer keeps a large body from fitting the socket."""
     connection = HTTPConnection(urlsplit(url).netloc, timeout=60)
     connection.connect()
     with closing(connection.sock):
@@ -43,7 +46,7 @@ def opened(url, path, body=None, headers=()):
 
 @both_paths
 @pytest.mark.slow
-def test_a_large_range_shows_one_revision(url, headers):
+def test_large_range_response_is_a_consistent_snapshot_despite_a_concurrent_delete(url, headers):
     with opened(url, "/v3/kv/range", ALL, headers) as response:
         assert ask(f"{url}/v3/kv/deleterange", ALL)[1]["deleted"] == "400"
         found = json.load(response)
@@ -61,18 +64,18 @@ def test_a_large_range_shows_one_revision(url, headers):
 
 @pytest.mark.slow
 @both_paths
-def test_a_stalled_reader_makes_room_and_sees_that_its_answer_is_incomplete(url, headers, monkeypatch):
+def test_stalled_reader_is_disconnected_mid_response_when_buffers_are_exhausted(url, headers, monkeypatch):
     with opened(url, "/v3/kv/range", ALL, headers) as stalled:
         for name, value in {"most_bytes": 1, "patience_s": 0, "least_rate": 1 << 40}.items():
             monkeypatch.setattr(Buffers, name, value)
-        for _ in range(20):  # Each takes a turn, as does each page until the socket is full.
+        for _ in range(20):  # Each request takes a loop iteration, as does each page until the socket is full.
             assert ask(f"{url}/keys?limit=1")[1]["count"] == 400
         with pytest.raises((IncompleteRead, ConnectionError)):
             stalled.read()
 
 
 @pytest.mark.slow
-def test_a_large_revision_reaches_every_kind_of_watch(url):
+def test_large_revision_arrives_complete_in_fragmented_unfragmented_and_sse_watches(url):
     revision = int(ask(f"{url}/v3/kv/deleterange", ALL)[1]["header"]["revision"])
     for fragment in (False, True):
         watch = {**ALL, "start_revision": revision, "prev_kv": True, "fragment": fragment}
@@ -89,7 +92,7 @@ def test_a_large_revision_reaches_every_kind_of_watch(url):
     assert [key.encode() for line in lines if line.strip() for key in json.loads(line[5:])["deleted"]] == KEYS
 
 
-def test_bodies_beyond_the_budget_are_refused_and_sizes_are_in_the_metrics(tmp_path, monkeypatch):
+def test_put_over_the_buffer_budget_gets_status_429_and_metrics_show_the_state_size(tmp_path, monkeypatch):
     monkeypatch.setattr(Buffers, "most_bytes", 45_000)
     with served(tmp_path) as cluster:
         url = cluster.urls["n1"]
@@ -99,13 +102,13 @@ def test_bodies_beyond_the_budget_are_refused_and_sizes_are_in_the_metrics(tmp_p
         assert float(line.split()[-1]) >= 30_000
 
 
-def test_the_quota_is_reported_as_etcd_does():
+def test_quota_exceeded_maps_to_the_database_space_exceeded_error_of_etcd():
     status, body = failure(QuotaExceeded("full"))
     assert (status, body["code"], body["error"]) == (429, 8, "etcdserver: mvcc: database space exceeded")
 
 
 @pytest.mark.slow
-def test_paged_and_deferred_ranges_equal_the_direct_ones(url, monkeypatch):
+def test_range_results_are_unchanged_by_paging_and_deferred_execution(url, monkeypatch):
     filters = [{}, {"min_mod_revision": 5, "max_create_revision": 8}, {"min_mod_revision": 99}, {"sort_target": "MOD"}]
     requests = [
         {**ALL, **each, "keys_only": True, "sort_order": order, "limit": limit}

@@ -1,4 +1,4 @@
-"""What HTTP clients see of a lost quorum and of a restore."""
+"""Tests what HTTP clients see after a loss of quorum, a group failure, or a restore."""
 
 import json
 import os
@@ -20,7 +20,7 @@ WATCH = b'{"create_request": {"key": "YQ=="}}'
 
 
 @pytest.mark.slow
-def test_watches_outlast_an_election_and_end_when_the_quorum_is_lost(tmp_path, monkeypatch):
+def test_watches_survive_an_election_and_end_with_an_error_when_quorum_is_lost(tmp_path, monkeypatch):
     monkeypatch.setattr(Waits, "probe_interval_s", 0.05)
     monkeypatch.setattr(Waits, "probe_timeout_s", 60)
     with served(tmp_path, 3) as cluster:
@@ -40,7 +40,7 @@ def test_watches_outlast_an_election_and_end_when_the_quorum_is_lost(tmp_path, m
         assert [ask(f"{url}/v3/watch", WATCH)[0], ask(f"{url}/watch")[0]] == [503, 503]
 
 
-def test_the_page_and_the_metrics_outlast_a_failure_of_the_served_group(tmp_path, monkeypatch):
+def test_status_page_and_metrics_keep_working_after_the_served_group_fails(tmp_path, monkeypatch):
     def fail(*_):
         raise LocalFailure("its disk is gone")
 
@@ -61,7 +61,7 @@ def test_the_page_and_the_metrics_outlast_a_failure_of_the_served_group(tmp_path
 
 
 @pytest.mark.slow
-def test_each_restore_gives_a_new_cluster_id_and_a_higher_term(tmp_path):
+def test_each_restore_gives_a_new_cluster_id_and_a_higher_term_and_revision(tmp_path):
     backup, headers = tmp_path / "backup", []
     for name in ("original", "restored", "restored again"):
         if headers:

@@ -1,4 +1,4 @@
-"""The page at /, in a browser."""
+"""Tests the status page at / in Chromium."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Served]:
 
 
 def opened(browser: Any, url: str) -> Any:
-    """The page, which must raise no error."""
+    """Open the URL in a new page.  Any JavaScript error fails the test."""
     page = browser.new_context().new_page()
     page.set_default_timeout(PATIENCE_MS)
     page.on("pageerror", lambda error: pytest.fail(str(error)))
@@ -82,7 +82,7 @@ def see(page: Any, selector: str, text: str) -> None:
 
 
 @pytest.mark.every_commit
-def test_the_page_shows_the_leader_the_nodes_and_keys_as_they_change(cluster: Served, browser: Any) -> None:
+def test_page_shows_the_leader_and_nodes_and_updates_keys_live(cluster: Served, browser: Any) -> None:
     one, other, _ = cluster.urls.values()
     page = opened(browser, one)
     see(page, "#headline", "leads")
@@ -98,7 +98,7 @@ def test_the_page_shows_the_leader_the_nodes_and_keys_as_they_change(cluster: Se
     page.locator("summary").press("Enter")
     ask(f"{other}/key", {"a/1": "changed"})
     see(page, "#keys", "changed")
-    expect(page.locator("pre")).to_be_visible(timeout=PATIENCE_MS)  # What a reader has opened stays so.
+    expect(page.locator("pre")).to_be_visible(timeout=PATIENCE_MS)  # An expanded value stays expanded.
     assert page.evaluate("document.activeElement.tagName") == "SUMMARY"
     ask(f"{other}/key/a/2", method="DELETE")
     see(page, "#count", "1")
@@ -107,7 +107,9 @@ def test_the_page_shows_the_leader_the_nodes_and_keys_as_they_change(cluster: Se
     page.close()
 
 
-def test_the_page_fits_and_can_be_read(cluster: Served, browser: Any) -> None:
+def test_page_fits_narrow_and_wide_screens_and_has_enough_contrast_in_both_themes(
+    cluster: Served, browser: Any
+) -> None:
     page = opened(browser, cluster.urls["n1"])
     see(page, "#headline", "leads")
     see(page, "#live", "live")
@@ -120,7 +122,7 @@ def test_the_page_fits_and_can_be_read(cluster: Served, browser: Any) -> None:
     page.close()
 
 
-def test_the_page_asks_for_a_token(tmp_path: Path, browser: Any) -> None:
+def test_page_rejects_a_wrong_token_and_loads_with_a_valid_token(tmp_path: Path, browser: Any) -> None:
     file = tmp_path / "tokens"
     file.write_text("secret-of-the-shop")
     with served(tmp_path / "data", more=f"?tokens={file}") as cluster:
@@ -135,7 +137,7 @@ def test_the_page_asks_for_a_token(tmp_path: Path, browser: Any) -> None:
         page.close()
 
 
-def test_the_page_shows_values_as_the_commands_do(tmp_path: Path, browser: Any) -> None:
+def test_page_decodes_msgpack_values_and_shows_binary_values_as_base64(tmp_path: Path, browser: Any) -> None:
     with served(tmp_path) as cluster, Client(**cluster.nodes["n1"].client_options()) as client:
         url = cluster.urls["n1"]
         settings = DistributedDict(client, "a/")
@@ -155,7 +157,7 @@ def test_the_page_shows_values_as_the_commands_do(tmp_path: Path, browser: Any) 
         page.close()
 
 
-def test_a_click_opens_the_health_of_another_group_but_not_its_data(tmp_path, browser, monkeypatch):
+def test_group_link_shows_the_health_of_another_group_but_not_its_data(tmp_path, browser, monkeypatch):
     sqlite = pytest.importorskip("raftplug_sqlite.dbapi")
     url = f"http://127.0.0.1:{free_ports(1)[0]}"
     groups = {"default": "kv", "other": "kv", "sql": "sqlite", "unopened": "kv"}
@@ -190,7 +192,7 @@ def test_the_page_shows_node_0_as_the_leader(tmp_path, browser):
         page.close()
 
 
-def test_a_group_with_another_state_machine_has_a_page_without_keys(tmp_path: Path, browser: Any) -> None:
+def test_page_shows_gauges_and_hides_the_key_browser_if_the_machine_is_not_kv(tmp_path: Path, browser: Any) -> None:
     class Measured(Sum):
         def state_gauges(self):
             return [Gauge("depth", 1234, {"tube": "<b>mail</b>"}), Gauge("no name", 1)]
@@ -205,7 +207,7 @@ def test_a_group_with_another_state_machine_has_a_page_without_keys(tmp_path: Pa
         page.close()
 
 
-def test_the_page_works_without_a_leader_and_says_what_to_do(tmp_path: Path, browser: Any) -> None:
+def test_page_shows_the_problem_its_remedy_and_the_keys_while_quorum_is_lost(tmp_path: Path, browser: Any) -> None:
     with served(tmp_path, 3) as cluster:
         ask(f"{cluster.urls['n1']}/key", {"kept": "1"})
         page = opened(browser, cluster.urls["n1"])
@@ -229,7 +231,7 @@ def test_the_page_works_without_a_leader_and_says_what_to_do(tmp_path: Path, bro
         page.close()
 
 
-def test_the_page_names_a_full_redis(tmp_path: Path, browser: Any) -> None:
+def test_page_reports_that_redis_has_reached_maxmemory(tmp_path: Path, browser: Any) -> None:
     with EmbeddedServer(real=True) as server, redis.Redis.from_url(server.url) as admin:
         cluster = Served(tmp_path, 3, "", "http", Sum)
         cluster._hub = server.url

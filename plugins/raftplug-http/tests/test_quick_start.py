@@ -17,7 +17,7 @@ PAGE = Path(__file__).parents[3] / "docs/http.md"
 @pytest.mark.skipif(shutil.which("curl") is None, reason="curl is not installed")
 @pytest.mark.slow
 @pytest.mark.every_commit
-def test_the_examples_run_as_printed():
+def test_shell_examples_of_the_http_guide_print_the_documented_output():
     with dev() as cluster:
         script = "".join(re.findall(r"(?s)```sh\n(.*?)```", PAGE.read_text()))
         printed, shown = cluster.shell(script), shown_output(PAGE.read_text())

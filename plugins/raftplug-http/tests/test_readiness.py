@@ -1,4 +1,4 @@
-"""/readyz paces a rollout."""
+"""Tests when /readyz reports a replica as ready, which sets the pace of a rolling upgrade."""
 
 import asyncio
 from types import SimpleNamespace
@@ -23,7 +23,7 @@ from raftplug.problems import Problem, columns
         ("diverged", ["code_needed"], False, False, False),
     ],
 )
-def test_only_an_edited_replica_with_a_recent_copy_is_ready_without_a_read(
+def test_readyz_needs_a_read_unless_a_caught_up_replica_heals_after_a_code_change(
     replica, codes, is_caught_up, answers, is_ready
 ):
     async def read(*_, **__):

@@ -1,4 +1,4 @@
-"""TLS, limits, and requests of other sites."""
+"""Tests for the HTTP server: TLS, cross-site requests, limits, timeouts, and the fast path that bypasses uvicorn."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from raftplug.kit.listener import Connection
 from raftplug.plugins import Plugins
 
 
-def test_https_shows_the_certificate_and_wants_that_of_the_client(tmp_path: Path) -> None:
+def test_https_with_the_clients_option_requires_a_client_certificate(tmp_path: Path) -> None:
     certificate, key = tmp_path / "n1.pem", tmp_path / "n1.key"
     subject = ["-subj", "/CN=localhost", "-addext", "subjectAltName=IP:127.0.0.1", "-days", "2"]
     files = ["-keyout", key, "-out", certificate]
@@ -40,7 +40,7 @@ def test_https_shows_the_certificate_and_wants_that_of_the_client(tmp_path: Path
             urllib.request.urlopen(f"{url}/readyz", timeout=5, context=context)
 
 
-def test_the_members_have_the_url_that_a_node_advertises(tmp_path: Path) -> None:
+def test_status_and_member_list_show_the_advertise_url(tmp_path: Path) -> None:
     with served(tmp_path, more="?advertise=https://n1.example:8443") as cluster:
         (url,) = cluster.urls.values()
         assert ask(f"{url}/status")[1]["me"] == {"id": "n1", "address": "https://n1.example:8443"}
@@ -48,7 +48,7 @@ def test_the_members_have_the_url_that_a_node_advertises(tmp_path: Path) -> None
         assert member["clientURLs"] == ["https://n1.example:8443"]
 
 
-def test_pages_of_other_sites_cannot_use_a_service_without_tokens(tmp_path: Path) -> None:
+def test_cross_site_origin_or_host_gets_status_403_if_no_tokens_are_configured(tmp_path: Path) -> None:
     with served(tmp_path) as cluster:
         (url,) = cluster.urls.values()
         port = urlsplit(url).port
@@ -62,7 +62,7 @@ def test_pages_of_other_sites_cannot_use_a_service_without_tokens(tmp_path: Path
             assert ask(f"{url}/v3/kv/put", {"key": "YQ=="}, headers=headers)[0] == status, headers
 
 
-def test_a_service_refuses_what_is_beyond_its_limits(tmp_path: Path) -> None:
+def test_server_enforces_its_limits_on_streams_requests_and_body_size(tmp_path: Path) -> None:
     with served(tmp_path, more="?streams=2&requests=3") as cluster:
         (url,) = cluster.urls.values()
         with contextlib.ExitStack() as open_streams:
@@ -71,7 +71,7 @@ def test_a_service_refuses_what_is_beyond_its_limits(tmp_path: Path) -> None:
             assert ask(f"{url}/watch")[0] == 429
             assert ask(f"{url}/key/a")[0] == 200
             address = urlsplit(url)
-            for _ in range(3):  # Requests whose body does not come.
+            for _ in range(3):  # Occupy every slot with a request whose body never arrives.
                 slow = open_streams.enter_context(socket.create_connection((address.hostname, address.port)))
                 slow.sendall(
                     b"POST /key HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Length: 9\r\nExpect: 100-continue\r\n\r\n"
@@ -85,7 +85,9 @@ def test_a_service_refuses_what_is_beyond_its_limits(tmp_path: Path) -> None:
         assert (status, answer["code"], answer["error"]) == (400, 3, "etcdserver: request is too large")
 
 
-def test_clients_that_send_no_complete_request_are_cut_off(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_server_disconnects_clients_that_never_complete_their_request_headers(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("uvicorn.__version__", "0.999.0")  # The bounds hold with any version.
     with served(tmp_path, more="?streams=1&requests=4") as cluster, contextlib.ExitStack() as ending:
         (url,) = cluster.urls.values()
@@ -115,7 +117,7 @@ def test_clients_that_send_no_complete_request_are_cut_off(tmp_path: Path, monke
         with pytest.raises(OSError):  # noqa: PT011  (The text depends on who notices first.)
             endless.sendall((b"X: " + b"x" * 10_000 + b"\r\n") * 3_000)
         monkeypatch.setattr(Protocol, "patience_s", 0.2)
-        silent = [connect(data) for data in (b"", whole[:20], *[b""] * 20)]  # More than there may be.
+        silent = [connect(data) for data in (b"", whole[:20], *[b""] * 20)]  # More than the connection limit.
         assert all(map(is_cut_off, silent))
         monkeypatch.undo()
         idle.sendall(whole)
@@ -124,7 +126,7 @@ def test_clients_that_send_no_complete_request_are_cut_off(tmp_path: Path, monke
 
 
 @pytest.mark.slow
-def test_an_idle_connection_is_closed_but_not_one_that_waits_for_events(tmp_path, monkeypatch):
+def test_idle_timeout_closes_keep_alive_connections_but_not_watch_streams(tmp_path, monkeypatch):
     with served(tmp_path) as cluster, contextlib.ExitStack() as ending:
         (url,) = cluster.urls.values()
         monkeypatch.setattr(Protocol, "idle_s", 1.0)
@@ -147,7 +149,7 @@ def test_an_idle_connection_is_closed_but_not_one_that_waits_for_events(tmp_path
 
 
 @pytest.mark.parametrize("is_body_late", [False, True])
-def test_small_requests_bypass_uvicorn_also_after_one_that_it_answered(tmp_path, monkeypatch, is_body_late):
+def test_small_kv_requests_bypass_uvicorn_even_after_uvicorn_served_the_connection(tmp_path, monkeypatch, is_body_late):
     """The status route does not wait for its request's body.  What arrives with that late body goes to uvicorn too."""
     forwarded, application = [], Connections.application
 
@@ -183,7 +185,7 @@ def test_small_requests_bypass_uvicorn_also_after_one_that_it_answered(tmp_path,
     assert forwarded == expected
 
 
-def test_an_answer_does_not_wait_until_the_client_has_confirmed_its_header(tmp_path, monkeypatch):
+def test_accepted_connections_have_tcp_nodelay_set(tmp_path, monkeypatch):
     options, begin = [], Connection.begin
 
     def record(connection):
@@ -198,7 +200,7 @@ def test_an_answer_does_not_wait_until_the_client_has_confirmed_its_header(tmp_p
 
 
 @pytest.mark.slow
-def test_a_request_has_the_same_answer_however_it_arrives(tmp_path: Path) -> None:
+def test_responses_are_the_same_for_whole_pipelined_and_fragmented_requests(tmp_path: Path) -> None:
     with served(tmp_path) as cluster:
         (url,) = cluster.urls.values()
         address = urlsplit(url).hostname, urlsplit(url).port
@@ -212,7 +214,7 @@ def test_a_request_has_the_same_answer_however_it_arrives(tmp_path: Path) -> Non
             with socket.create_connection(address, timeout=60) as client:
                 for piece in pieces:
                     client.sendall(piece)
-                    time.sleep(0.01)  # So that it arrives by itself.
+                    time.sleep(0.01)  # So that each piece arrives separately.
                 stream = client.makefile("rb")
                 for _ in range(count):
                     status = int(stream.readline().split()[1])
@@ -234,7 +236,9 @@ def test_a_request_has_the_same_answer_however_it_arrives(tmp_path: Path) -> Non
         assert answers([request("range", bodies[0], b"Connection: close\r\n")], 1) == whole[:1]
 
 
-def test_a_missing_module_is_an_error_before_a_node_starts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_httptools_module_fails_node_creation_before_any_file_is_written(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     for name in ("raftplug_http.server", "raftplug_http.protocol", "raftplug_http.heads"):
         monkeypatch.delitem(sys.modules, name)
     monkeypatch.setitem(sys.modules, "httptools", None)

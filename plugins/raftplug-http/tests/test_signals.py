@@ -64,7 +64,7 @@ def until(condition):
 
 
 @pytest.mark.slow
-def test_the_service_finds_the_store_and_measures_every_group(make, url):
+def test_service_selects_the_kv_group_and_exports_metrics_for_every_group(make, url):
     began = time.time()
     with make({"jobs": Tubes(), "store": "kv"}, settings=Settings(snapshot_entries=5)):
         wait_until_ready(url)
@@ -102,7 +102,7 @@ def test_invalid_gauges_are_omitted_and_reported(make, url):
 
 
 @pytest.mark.slow
-def test_a_group_whose_machine_hangs_is_not_ready_and_hides_no_metrics(make, url):
+def test_hung_state_machine_fails_readyz_but_does_not_block_metrics(make, url):
     machine, entered, released = Tubes(), threading.Event(), threading.Event()
     machine.apply_transition = lambda transition: entered.set() or released.wait(60)
     with make({"store": "kv", "jobs": machine}) as node:
@@ -118,7 +118,7 @@ def test_a_group_whose_machine_hangs_is_not_ready_and_hides_no_metrics(make, url
         wait_until_ready(url)
 
 
-def test_health_checks_are_answered_before_the_start(make, url):
+def test_standby_node_passes_healthz_and_fails_readyz_until_it_starts(make, url):
     node = make({"store": "kv"})
     with node.standby(lambda: "waits for its Redis"):
         until(lambda: ask(f"{url}/healthz") == (200, "ok\n"))

@@ -1,4 +1,4 @@
-"""The status page keeps a client of the cluster open, which must follow the node's key."""
+"""The status page keeps a `Client` open, which must follow rotations of the node's cluster key."""
 
 import asyncio
 
@@ -14,7 +14,7 @@ OLD = "0123456789abcdef"
 NEW = "fedcba9876543210"
 
 
-def test_the_status_is_sampled_with_the_new_key_after_a_rotation(tmp_path, monkeypatch):
+def test_status_sampling_uses_the_new_cluster_key_after_rotate_key(tmp_path, monkeypatch):
     monkeypatch.setattr("raftplug_http.cluster._INTERVAL_S", 0)
     monkeypatch.setattr("raftplug_http.cluster._TIMEOUT_S", 30)
 

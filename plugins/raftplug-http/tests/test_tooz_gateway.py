@@ -1,4 +1,4 @@
-"""tooz's own tests pass over etcd's gateway, as they do on etcd."""
+"""Runs tooz's test suite against the etcd gateway, where it must pass as it does on etcd."""
 
 from __future__ import annotations
 
@@ -34,11 +34,11 @@ def run(test: unittest.TestCase) -> unittest.TestResult:
 
 @pytest.mark.process
 @pytest.mark.slow
-def test_tooz_passes_its_own_tests(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Most of them sleep most of their time, so they run at the same time; those that fork run before."""
+def test_tooz_test_suite_passes_against_the_gateway(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Most of tooz's tests mainly sleep, so they run concurrently.  Those that fork run first, one at a time."""
     fixtures = import_large("fixtures")
     redirect_port_one(monkeypatch)
-    # It changes the temporary directory of the process, which this driver does not need.
+    # NestedTempfile changes the temporary directory of the whole process, and this driver does not need it.
     monkeypatch.setattr(fixtures, "NestedTempfile", fixtures.Fixture)
     tests: list[Any] = [test for case in CASES for test in load(case)]
     (expiring,) = (test for test in tests if test.id().endswith("group_disappear"))  # It waits for a member's expiry.

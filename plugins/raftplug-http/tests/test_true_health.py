@@ -1,4 +1,4 @@
-"""`raftplug status`, the probes, the page's data and the alerts agree with the fate of a real write."""
+"""Tests that `raftplug status`, the probes, the status page and the alerts agree on whether a real write succeeds."""
 
 import json
 import os
@@ -27,7 +27,10 @@ ALERTS = Path(__file__).parents[3] / "deploy" / "alerts.yaml"
 
 
 class Site:
-    """Three nodes on a Redis of their own.  Each fault is a context manager; place 0 is the first leader."""
+    """Three nodes on a dedicated Redis.  Each fault is a context manager.
+
+    A `place` is an index into `ids`, where 0 is the initial leader.
+    """
 
     def __init__(self, directory, start, patch):
         self.directory, self.start, self.patch, self.server = directory, start, patch, start()
@@ -103,7 +106,7 @@ class Site:
         return CliRunner().invoke(command, ["--url", self.server.url, "--group", "default", *more]).exit_code == 0
 
     def surfaces(self, urls):
-        """Whether each says that a write would succeed."""
+        """Return whether each node's status page, metric and probes say that a write would succeed."""
         found = {}
         for url in urls:
             found[url, "page"] = ask(f"{url}/status")[1]["obstacle"] is None
@@ -122,7 +125,7 @@ class Site:
         wait_until(agree, f"every surface says {is_writable}")
 
     def fires(self, alert):
-        """Whether Prometheus raises the alert if the present metrics last for two minutes."""
+        """Whether Prometheus fires the alert if the current metrics persist for two minutes."""
         lines = [each.rpartition(" ") for url in self.urls() for each in scrape(url) if "_bucket" not in each]
         series = [{"series": name, "values": f"{float(value):f}x3"} for name, _, value in lines]
         check = {"expr": f'ALERTS{{alertname="{alert}",alertstate="firing"}}', "eval_time": "2m", "exp_samples": []}
@@ -166,7 +169,7 @@ SITUATIONS = {  # The faults, and whether a write succeeds.
 
 
 @pytest.mark.parametrize("situation", SITUATIONS)
-def test_every_surface_agrees_with_a_write_and_recovers(site, situation):
+def test_status_probes_and_alerts_match_write_availability_during_and_after_a_fault(site, situation):
     faults, is_writable = SITUATIONS[situation]
     with ExitStack() as stack:
         for fault in faults(site):
@@ -175,7 +178,7 @@ def test_every_surface_agrees_with_a_write_and_recovers(site, situation):
             wait_until(site.write, "a write")
         else:
             assert not site.write()
-        # A node whose own disk is full may be unready for its own sake.
+        # A node whose own disk is full may be unready even though the cluster accepts writes.
         full = [url for url in site.urls() if is_writable and 'code="disk_full"' in "".join(scrape(url))]
         site.wait_for(is_writable, [url for url in site.urls() if url not in full])
         assert site.fires("RaftplugCannotWrite") != is_writable
@@ -184,7 +187,7 @@ def test_every_surface_agrees_with_a_write_and_recovers(site, situation):
     assert site.write() and not site.fires("RaftplugCannotWrite")
 
 
-def test_a_redis_that_admits_no_client_raises_an_alert_while_the_nodes_serve(site):
+def test_redis_at_maxclients_fires_an_alert_while_the_nodes_keep_serving(site):
     def refusals():
         return [any('code="connections_refused"' in each for each in scrape(url)) for url in site.urls()]
 
@@ -197,7 +200,7 @@ def test_a_redis_that_admits_no_client_raises_an_alert_while_the_nodes_serve(sit
     site.wait_for(True, site.urls())
 
 
-def test_probes_leave_a_rest_alone_and_notice_the_loss_of_redis_during_it(site):
+def test_probes_do_not_wake_resting_nodes_and_readyz_still_detects_a_hung_redis(site):
     def is_resting():
         return all(node._loop._rest.is_resting() for node in site.cluster.nodes.values())
 
@@ -212,7 +215,7 @@ def test_probes_leave_a_rest_alone_and_notice_the_loss_of_redis_during_it(site):
         wait_until(lambda: {ask(f"{url}/readyz")[0] for url in site.urls()} == {503}, "unready nodes")
 
 
-def test_read_only_disks_are_noticed_before_a_write(site, monkeypatch):
+def test_status_and_probes_detect_read_only_disks_before_any_write(site, monkeypatch):
     real = os.statvfs
     with monkeypatch.context() as patch:
         patch.setattr(os, "statvfs", lambda path: os.statvfs_result((*real(path)[:8], os.ST_RDONLY, 255)))

@@ -34,7 +34,7 @@ def request(line, offer, body, is_chunked=False):
 
 
 @pytest.mark.parametrize("offer", OFFERS)
-def test_a_txn_that_offers_an_upgrade_is_compared(url, offer, caplog):
+def test_txn_body_is_evaluated_even_if_the_request_has_an_upgrade_header(url, offer, caplog):
     with socket.create_connection(("127.0.0.1", urlsplit(url).port), 30) as connection:
         for version, succeeds in (("7", False), ("0", True)):
             txn = {"compare": [{"key": "YQ==", "target": "VERSION", "result": "EQUAL", "version": version}]}
