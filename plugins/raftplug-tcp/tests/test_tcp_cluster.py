@@ -1,4 +1,4 @@
-"""Nodes, clients and commands over TCP."""
+"""Tests for nodes, clients and commands over the TCP transport.  The `url` fixture lists three free loopback ports."""
 
 import ast
 import os
@@ -87,7 +87,7 @@ def test_a_node_can_start_once_its_own_name_resolves(monkeypatch, tmp_path):
 
 
 @pytest.mark.slow
-def test_a_node_that_revises_its_guess_keeps_its_port(url, start):
+def test_new_node_started_while_the_cluster_is_down_joins_on_its_listen_port_later(url, start):
     first, second, _ = (f"{url}?listen={seed}" for seed in url.removeprefix("tcp://").split(","))
     founder = start("n1", first, peers=["n1"])
     length = append(url)
@@ -100,7 +100,7 @@ def test_a_node_that_revises_its_guess_keeps_its_port(url, start):
 
 @pytest.mark.slow
 @pytest.mark.every_commit
-def test_commands_work_and_the_key_rotates(url, start, tmp_path):
+def test_cli_commands_and_cluster_key_rotation_work_over_tcp(url, start, tmp_path):
     nodes = [start(id, url) for id in IDS]
     assert append(url) == 1
     for command in ("kv put a b", "kv get a", "members list", "snapshot", f"backup {tmp_path}/backup"):
@@ -120,7 +120,7 @@ def test_commands_work_and_the_key_rotates(url, start, tmp_path):
 
 
 @pytest.mark.slow
-def test_with_one_seed_a_new_node_joins_and_the_seed_survives_a_lost_volume(url, start, tmp_path):
+def test_single_seed_lets_a_new_node_join_and_the_seed_rejoin_after_losing_its_data(url, start, tmp_path):
     seed = url.partition(",")[0]
     nodes = [start(id, seed) for id in IDS]
     assert append(seed) == 1
@@ -133,7 +133,7 @@ def test_with_one_seed_a_new_node_joins_and_the_seed_survives_a_lost_volume(url,
 
 
 @pytest.mark.slow
-def test_a_cluster_moves_from_redis_one_node_at_a_time(url, start, server):  # noqa: F811
+def test_cluster_migrates_from_redis_to_tcp_one_node_at_a_time(url, start, server):  # noqa: F811
     nodes, counts = {id: start(id, server.url) for id in IDS}, []
     for of_nodes, of_clients in (([server.url, url], server.url), (url, url)):
         for id in IDS:
@@ -162,14 +162,14 @@ def test_the_quick_start_runs_as_written(url, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.process
-def test_the_bench_measures_each_core_over_it(url):
+def test_bench_measures_each_core_over_tcp(url):
     from raftplug.bench.record import present_cores
 
     printed = succeeded(invoke("bench", "--quick", "--full", "--seconds", "0.01", "--url", url)).stdout
     assert re.findall(r"tcp#1\.throughput +(\w+) +16 +1,?024 +[1-9]", printed) == present_cores()
 
 
-def test_only_public_names_are_imported():
+def test_plugin_imports_only_public_raftplug_modules():
     nodes = [node for path in PACKAGE.glob("src/*/*.py") for node in ast.walk(ast.parse(path.read_text()))]
     modules = {node.module for node in nodes if isinstance(node, ast.ImportFrom)}
     assert {each for each in modules if each.startswith("raftplug.")} == {

@@ -6,7 +6,7 @@ import sys
 from raftplug_tcp.handshake import Handshake, Identity
 
 
-def test_proofs_are_those_of_openssl_without_a_call_of_it():
+def test_handshake_proofs_equal_hmac_sha256_without_calling_openssl():
     modules = set()
     secrets = [b"short", bytes(range(200))]
     sys.setprofile(lambda frame, event, function: event == "c_call" and modules.add(function.__module__))

@@ -1,4 +1,8 @@
-"""Transports on loopback, all turned by the test's thread."""
+"""Tests for the TCP transport on loopback.
+
+The `net` fixture opens transports and polls them all from the test's thread.  Ids that begin with "~" are clients.
+`net.flow` waits until a message has passed in each direction.
+"""
 
 import errno
 import json
@@ -89,7 +93,7 @@ def certify(directory, names="IP:127.0.0.1"):
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("variant", ["plain", "tls", pytest.param("poll", marks=pytest.mark.slow)])
-def test_the_contract_holds(variant, tmp_path, monkeypatch):
+def test_tcp_transport_passes_the_transport_kit(variant, tmp_path, monkeypatch):
     options = certify(tmp_path) if variant == "tls" else ""
     if variant == "poll":
         monkeypatch.delattr(select, "epoll", raising=False)
@@ -97,7 +101,7 @@ def test_the_contract_holds(variant, tmp_path, monkeypatch):
         check()
 
 
-def test_one_seed_is_enough_and_a_node_may_move_after_the_seed_died(net):
+def test_peers_discover_each_other_through_one_seed_and_find_moved_nodes_after_it_dies(net):
     a = net.open("a")
     b, c, client = net.open("b", a), net.open(3, a), net.open("~x", a)
     net.flow(b, c)
@@ -105,10 +109,10 @@ def test_one_seed_is_enough_and_a_node_may_move_after_the_seed_died(net):
     net.kill(a)
     net.kill(c)
     net.flow(client, net.open(3, b))
-    net.flow(client, net.open("a", listen=a.own_address()))  # It has no seed: the others find it.
+    net.flow(client, net.open("a", listen=a.own_address()))  # It has no seed, so the others must find it.
 
 
-def test_a_refusal_is_reported_and_a_broken_connection_is_not(net):
+def test_on_peer_gone_fires_for_a_refused_connection_but_not_for_a_broken_connection(net):
     c = net.open(3)
     a, client = net.open("a", c), net.open("~x", c)
     net.flow(a, c)
@@ -124,14 +128,15 @@ def test_a_refusal_is_reported_and_a_broken_connection_is_not(net):
     assert "no node is reachable" in a.problems()[0]
 
 
-def test_a_silent_connection_is_replaced_and_an_idle_one_is_kept(net, monkeypatch):
+def test_unresponsive_connection_is_replaced_and_idle_connection_is_kept(net, monkeypatch):
     a = net.open("a")
     b = net.open("b", a)
     net.until(lambda: len(a._proven.get("b", ())) == len(b._proven.get("a", ())) == 2)
     links = list(a._proven["b"])
     monkeypatch.setattr(transport, "TICK_S", 0.02)
     for each in (a, b):
-        each._tick_at = each._due = 0.0  # Both at once: else one counts short ticks while the other sleeps a long one.
+        # Reset both together, or one would count short ticks while the other sleeps through a long tick.
+        each._tick_at = each._due = 0.0
     net.until(lambda: min(a._ticks, b._ticks) > 12)
     assert not any(link.is_closed for link in links)
     net.running.remove(b)
@@ -143,7 +148,7 @@ def test_a_silent_connection_is_replaced_and_an_idle_one_is_kept(net, monkeypatc
 
 
 @pytest.mark.slow
-def test_each_silent_drop_is_logged_with_its_reason_but_not_as_a_warning(net, monkeypatch, caplog):
+def test_closing_an_unresponsive_connection_logs_its_reason_at_info_level(net, monkeypatch, caplog):
     a = net.open("a")
     b = net.open("b", a)
     caplog.set_level(logging.INFO, "raftplug.tcp")
@@ -169,7 +174,7 @@ def tick(*transports):
         each.flush()
 
 
-def test_a_name_is_resolved_again_to_all_its_addresses(net, monkeypatch):
+def test_seed_name_is_resolved_again_and_all_its_addresses_are_dialed(net, monkeypatch):
     nodes, resolve = [], socket.getaddrinfo
 
     def fake(host, port, **options):
@@ -191,7 +196,7 @@ def test_a_name_is_resolved_again_to_all_its_addresses(net, monkeypatch):
 @pytest.mark.parametrize(
     ("options", "text"), [({"secrets": (NEW,)}, "key"), ({"secrets": ()}, "key"), ({"prefix": "q"}, "prefix")]
 )
-def test_a_misconfigured_client_learns_only_the_reason(net, options, text):
+def test_client_with_a_wrong_key_or_prefix_gets_the_reason_but_no_directory(net, options, text):
     client = net.open("~x", net.open("a"), **options)
     assert text in net.until(client.problems)[0]
     assert not client.directory() and not client.directory_is_complete()
@@ -199,7 +204,7 @@ def test_a_misconfigured_client_learns_only_the_reason(net, options, text):
         client.examine_server()
 
 
-def test_a_proof_is_valid_for_one_direction_of_one_connection():
+def test_handshake_proof_is_valid_only_for_one_direction_of_one_connection():
     dialer, listener, later = (Handshake(Identity("a", "", ""), "", each) for each in (True, False, False))
     for end, other in ((dialer, listener), (listener, dialer), (later, dialer)):
         end.greet(other.hello)
@@ -210,7 +215,7 @@ def test_a_proof_is_valid_for_one_direction_of_one_connection():
             end.verify([OLD])
 
 
-def test_a_rotation_closes_only_the_connections_of_the_retired_key(net):
+def test_key_rotation_closes_only_connections_that_use_the_retired_key(net):
     a = net.open("a")
     current, stale = net.open("~x", a), net.open("~y", a)
     net.flow(a, stale)
@@ -264,12 +269,12 @@ def test_frames_survive_any_segmentation(net, monkeypatch):
 
 
 @pytest.mark.slow
-def test_strangers_and_clients_cannot_crowd_out_nodes(net, monkeypatch):
+def test_unauthenticated_connections_and_clients_cannot_crowd_out_nodes(net, monkeypatch):
     monkeypatch.setattr(transport, "_MAX_FILES", 32)
     a = net.open("a")
     idle = [net.plain(a) for _ in range(10)]
     net.until(lambda: all(map(is_closed, idle[:8])))
-    assert a._ticks <= 3  # Not by their timeout.
+    assert a._ticks <= 3  # They were evicted before their timeout.
     clients = [net.open(f"~{number}", a) for number in range(13)]
     net.until(lambda: any("too many clients" in str(each.problems()) for each in clients))
     assert [each.code for each in a.problems() if each.code != "transport"] == ["connections_refused"]
@@ -288,7 +293,7 @@ def test_a_member_that_connects_but_accepts_no_connection_is_reported(net, monke
     net.until(lambda: [each.code for each in a.problems()] == ["transport"])
 
 
-def test_peers_that_do_not_read_take_bounded_memory(net, monkeypatch):
+def test_send_buffers_are_bounded_when_peers_do_not_read(net, monkeypatch):
     monkeypatch.setattr(sockets, "QUEUE_BYTES", 1 << 20)
     monkeypatch.setattr(sockets, "TOTAL_BYTES", 5 << 19)
     a = net.open("a")
@@ -325,13 +330,13 @@ def test_certificates_are_verified_both_ways_and_reloaded(net, tmp_path):
 
 
 @pytest.mark.parametrize("node_has_tls", [False, True])
-def test_tls_at_only_one_end_is_named(net, tmp_path, node_has_tls):
+def test_client_problem_mentions_tls_if_only_one_end_uses_tls(net, tmp_path, node_has_tls):
     options = certify(tmp_path)
     client = net.open("~x", net.open("a", more=options * node_has_tls), options * (not node_has_tls))
     net.until(lambda: "TLS" in str(client.problems()))
 
 
-def test_records_need_a_signature_expire_and_survive_a_clock_that_went_back():
+def test_directory_records_need_a_signature_expire_and_survive_a_clock_going_back():
     own, other, record = Directory(), Directory(), {"id": "a", "cluster": "c", "address": "h:1"}
     other.is_believed = lambda record: "unsigned" not in record
     assert not other.merge({**record, "unsigned": 1}, 1, 0, 0) and not other.addresses(0)
@@ -348,7 +353,7 @@ def test_records_need_a_signature_expire_and_survive_a_clock_that_went_back():
 
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
-def test_a_forked_child_keeps_no_socket_and_disturbs_none(net):
+def test_forked_child_closes_inherited_sockets_without_disturbing_the_parent(net):
     a = net.open("a")
     b = net.open("b", a)
     net.flow(a, b)
@@ -363,7 +368,7 @@ def test_a_forked_child_keeps_no_socket_and_disturbs_none(net):
     ("seeds", "may_pass"),
     [("unknown,other", True), ("other", True), ("192.0.2.1", False), ("unknown,taken", False), ("looped,other", False)],
 )
-def test_a_node_waits_only_if_dns_can_still_give_it_an_address(monkeypatch, seeds, may_pass):
+def test_listen_error_is_transient_only_if_dns_could_still_give_a_local_address(monkeypatch, seeds, may_pass):
     known = {"other": "192.0.2.1", "192.0.2.1": "192.0.2.1", "taken": "192.0.2.2", "looped": "127.0.1.1"}
 
     def getaddrinfo(host, port, **_):
@@ -381,7 +386,7 @@ def test_a_node_waits_only_if_dns_can_still_give_it_an_address(monkeypatch, seed
     assert caught.value.may_pass == may_pass
 
 
-def test_a_taken_port_and_a_missing_key_are_errors(net):
+def test_open_tcp_fails_if_the_port_is_in_use_or_the_cluster_key_is_missing(net):
     with pytest.raises(TransportError, match=r"cannot listen on .* in use"):
         net.open("b", listen=net.open("a").own_address())
     with pytest.raises(InvalidArgument, match="needs a cluster key"):
@@ -392,12 +397,12 @@ def test_a_taken_port_and_a_missing_key_are_errors(net):
     "rest",
     ["", "h:0", "h,", "u:p@h", "h/0", "h?lisen=h", "h?listen=", "h?listen=7400", "h?listen=0.0.0.0:1", "h?ca=f"],
 )
-def test_an_invalid_url_is_one_error(rest):
+def test_invalid_tcp_url_raises_invalid_argument(rest):
     with pytest.raises(InvalidArgument, match=r"^invalid "):
         Options(f"tcp://{rest}")
 
 
-def test_ordinary_variants_of_a_url_mean_the_same():
+def test_url_parsing_ignores_case_whitespace_percent_encoding_and_default_ports():
     short, long = (
         " TCP://H,[::1]/?listen=[::]&advertise=H\n",
         "tcp://h:7400,[::1]:7400?advertise=h&listen=%5B::%5D:7400",
@@ -405,7 +410,7 @@ def test_ordinary_variants_of_a_url_mean_the_same():
     assert vars(Options(short)) == vars(Options(long))
 
 
-def test_a_broken_tls_connection_disturbs_no_other_one(net, tmp_path):
+def test_broken_tls_connection_does_not_disturb_other_connections(net, tmp_path):
     options = certify(tmp_path)
     a = net.open("a", more=options)
     for id in ("~broken", "~healthy"):
