@@ -1,4 +1,4 @@
-"""Runs a program of another platform as a client of two clusters on this host, one over Redis and one over TCP.
+"""Runs a program for another platform as a client of two clusters on this host, one over Redis and one over TCP.
 
 python tests/platforms/beside_linux.py COMMAND...
 

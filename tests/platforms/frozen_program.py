@@ -1,4 +1,4 @@
-"""For PyInstaller: a program that uses what raftplug loads by name.  Its arguments are the URLs of clusters."""
+"""A program for PyInstaller that exercises raftplug's dynamic imports.  Its arguments are cluster URLs."""
 
 import importlib
 import sys
@@ -37,7 +37,7 @@ def main(urls):
     for machine in ("kv", "primitives", "queue", "sqlite"):
         with ThreeNodes(machine) as three:
             assert three.client.members(60)["voters"] == ["n1", "n2", "n3"]
-    assert importlib.import_module("raftplug.settings").Settings is raftplug.Settings  # A path of an earlier release.
+    assert importlib.import_module("raftplug.settings").Settings is raftplug.Settings  # An old module path.
     assert raftplug.plugins.default().problems() == []
     print("ok: raftplug", raftplug.__version__, "on the core", raftplug.core.name)
 

@@ -1,8 +1,8 @@
-"""What works on Windows, and what is refused there.  It runs under Wine, and under the stand-in in windows/.
+"""Checks what works on Windows and what is refused there.  Runs under Wine, and under the simulation in windows/.
 
 python tests/platforms/windows_program.py [URL]...
 
-The URLs are those of beside_linux.py.  Without any, only what needs no other process is checked.
+beside_linux.py supplies the URLs.  Without URLs, only the checks that need no other process run.
 """
 
 import asyncio
@@ -29,7 +29,7 @@ from raftplug.testing import ThreeNodes, VirtualCluster
 
 CHECKS = TestCase()  # pytest is not installed under Wine.
 WAIT_S = 60
-BINARY = b"\r\n\n\x1a\x00\xff"  # Text mode would change these bytes, or end at them.
+BINARY = b"\r\n\n\x1a\x00\xff"  # Text mode would alter these bytes, or treat one as end of file.
 REFUSAL = "needs Linux or macOS"
 
 
@@ -83,7 +83,7 @@ def a_test_cluster_survives_restarts(kind, directory):
         for _ in range(2):
             three.client.backup(directory / "counter", overwrite=True)
     assert raftplug.open_backup(Counter, directory / "counter").value == 2
-    with kind(raftplug.keyed(Counter)) as three:  # It keeps files.
+    with kind(raftplug.keyed(Counter)) as three:  # This machine stores its state in files.
         assert raftplug.objects(Counter, three.client, timeout=WAIT_S)["a"].add(3) == 3
         three.client.snapshot("n1")
         three.restart("n1")
@@ -128,7 +128,7 @@ def a_refused_connection_is_named(scheme):
 
 def the_commands_work(url, directory):
     def run(*words, input=b""):
-        """In a process of its own, for the real standard streams."""
+        """Run the command in a subprocess, so that it uses real standard streams."""
         command = [sys.executable, "-m", "raftplug", *words]
         done = subprocess.run(command, input=input, capture_output=True, check=False)
         assert (done.returncode, b"Warning" in done.stderr) == (0, False), (words, done.stderr)

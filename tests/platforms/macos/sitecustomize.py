@@ -1,4 +1,4 @@
-"""A stand-in for macOS: with this directory on PYTHONPATH, a process lacks what Python has only on Linux."""
+"""Simulates macOS: with this directory on PYTHONPATH, a process lacks Python's Linux-only APIs."""
 
 import os
 import resource
@@ -16,5 +16,5 @@ for module, names in {
     for name in names.split():
         delattr(module, name)
 
-if hasattr(os, "process_cpu_count"):  # Python 3.13 has defined it already, by `sched_getaffinity`.
+if hasattr(os, "process_cpu_count"):  # Python 3.13 has already defined it using `sched_getaffinity`.
     os.process_cpu_count = os.cpu_count

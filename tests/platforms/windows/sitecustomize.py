@@ -1,6 +1,6 @@
-"""A stand-in for Windows: with this directory on PYTHONPATH, a process lacks what Python has only on POSIX."""
+"""Simulates Windows: with this directory on PYTHONPATH, a process lacks Python's POSIX-only APIs."""
 
-# The standard library expects those names on Linux, so its modules come first.
+# On Linux, these standard modules expect the names that are removed below, so import them first.
 import asyncio  # noqa: F401
 import concurrent.futures.thread  # noqa: F401
 import multiprocessing.connection  # noqa: F401
@@ -16,7 +16,7 @@ from types import SimpleNamespace
 
 
 def disk_usage(path, statvfs=os.statvfs):
-    """Windows has it, without `statvfs`."""
+    """Windows has `shutil.disk_usage`, although it lacks `statvfs`."""
     found = statvfs(path)
     return SimpleNamespace(free=found.f_bavail * found.f_frsize)
 
@@ -33,4 +33,4 @@ for module, names in {
 }.items():
     for name in names.split():
         vars(module).pop(name, None)
-socket.socketpair = lambda pair=socket.socketpair: pair(1)  # Windows has it, without the name AF_UNIX.
+socket.socketpair = lambda pair=socket.socketpair: pair(1)  # Windows has socketpair, but not AF_UNIX.
