@@ -1,6 +1,6 @@
-"""What a commit costs, in counts that no noise of the machine changes: bytecodes, system calls, commands to the server.
+"""Limits the cost of a commit in counts that host noise cannot affect: bytecodes, system calls and Redis commands.
 
-A change that makes them fewer lowers the limits; one that makes them more has a reason, or goes.
+Lower the limits when a change reduces the counts.  A change that raises them needs a justification.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ valkey_server = servers.valkey_server
 COMMITS = 100
 SYSTEM_CALLS = {"fdatasync", "getrusage", "poll", "pwrite", "recv", "recv_into", "send", "thread_time_ns"}
 LIMITS = {"leader": (500, 3), "followers": (680, 5)}
-"""Of each role, for one commit: bytecodes, and the system calls that Python makes; both followers together."""
+"""Per commit and role: the bytecodes, and the system calls that Python makes.  Both followers count together."""
 COMMANDS = 8.5
-"""To the server, of all nodes, for one commit: each is a system call, or two, of a node and of the server."""
+"""Redis commands per commit, from all nodes.  Each costs one or two system calls on both the node and the server."""
 
 
 def benchmark(name: str) -> ModuleType:
-    """A script in benchmarks/, as a module."""
+    """Import a script in benchmarks/ as a module."""
     folder = Path(__file__).parents[2] / "benchmarks"
     spec = importlib.util.spec_from_file_location(name, folder / f"{name}.py")
     assert spec is not None and spec.loader is not None
@@ -48,7 +48,7 @@ def benchmark(name: str) -> ModuleType:
 @pytest.mark.server
 @pytest.mark.parametrize("role", LIMITS)
 @pytest.mark.every_commit
-def test_a_commit_takes_no_more_bytecodes_and_system_calls_than_it_did(
+def test_commit_stays_within_its_budget_of_bytecodes_system_calls_and_redis_commands(
     role: str, valkey_server: EmbeddedServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if core.name != "cython":
@@ -92,7 +92,7 @@ def test_a_commit_takes_no_more_bytecodes_and_system_calls_than_it_did(
 
 
 def commands(server: EmbeddedServer) -> int:
-    """How many frames were sent, and asked for, since the server started."""
+    """Return the number of XADD and XREAD commands since the server started."""
     with redis.Redis.from_url(server.url) as client:
         found = client.info("commandstats")
     return sum(found.get(f"cmdstat_{name}", {"calls": 0})["calls"] for name in ("xadd", "xread"))

@@ -41,7 +41,7 @@ def assert_has_everything(member):
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("how", ["stopped", "killed"])
 @pytest.mark.parametrize("release", RELEASES)
-def test_a_cluster_keeps_its_state_and_sessions_and_takes_a_new_member(release, how, tmp_path, url):
+def test_old_data_directories_keep_state_and_sessions_and_accept_a_new_member(release, how, tmp_path, url):
     path = unpack(release, tmp_path) / how
     with contextlib.ExitStack() as stack:
         nodes = [stack.enter_context(node(id, path, url)) for id in ids_of(release)]
@@ -56,7 +56,7 @@ def test_a_cluster_keeps_its_state_and_sessions_and_takes_a_new_member(release, 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("unlisted", [None, "2"])
-def test_the_numbers_of_a_command_line_name_members_whose_ids_are_digits(tmp_path, url, monkeypatch, unlisted):
+def test_integer_ids_address_old_members_whose_ids_are_digit_strings(tmp_path, url, monkeypatch, unlisted):
     directory = MemoryCluster.directory
     monkeypatch.setattr(MemoryCluster, "directory", lambda own: [e for e in directory(own) if e["id"] != unlisted])
     path = unpack("5ebeb5a", tmp_path) / "stopped"
@@ -69,7 +69,7 @@ def test_the_numbers_of_a_command_line_name_members_whose_ids_are_digits(tmp_pat
 
 
 @pytest.mark.parametrize("release", RELEASES)
-def test_one_directory_can_be_recovered(release, tmp_path, url):
+def test_recover_works_on_a_data_directory_of_an_earlier_release(release, tmp_path, url):
     path = unpack(release, tmp_path) / "killed"
     recover(path / "1", 1)
     with node(1, path, url) as survivor:
@@ -78,7 +78,7 @@ def test_one_directory_can_be_recovered(release, tmp_path, url):
 
 @pytest.mark.parametrize("group", ["items", "kv"])
 @pytest.mark.parametrize("release", RELEASES)
-def test_a_backup_can_be_restored(release, group, tmp_path, url):
+def test_restore_accepts_a_backup_of_an_earlier_release(release, group, tmp_path, url):
     restore(unpack(release, tmp_path) / f"{group}.backup", tmp_path / "n1", id="n1", peers=["n1"])
     value = VALUES["in the snapshot"]
     with node("n1", tmp_path, url, [group]) as restored:
@@ -99,7 +99,7 @@ def test_every_moved_name_warns_at_the_line_that_uses_it(name):
 
 
 @pytest.mark.parametrize("name", MOVED)
-def test_a_warning_recommends_only_public_names(name):
+def test_deprecation_warnings_recommend_only_public_names(name):
     pages = tomllib.loads((Path(__file__).parents[2] / "docs" / "public.toml").read_text())["pages"]
     modules = [module for page in pages.values() for module in page if module.partition(".")[0] == "raftplug"]
     public = {*modules, *(f"{module}.{each}" for module in modules for each in import_module(module).__all__)}
@@ -118,7 +118,7 @@ def test_a_warning_recommends_only_public_names(name):
 
 
 @pytest.mark.parametrize("old", MODULES)
-def test_a_module_that_moved_has_its_own_names_under_its_earlier_path(old):
+def test_moved_module_exposes_its_definitions_under_its_old_path(old):
     earlier, present = import_module(old), import_module(MODULES[old])
     assert earlier is present or hasattr(earlier, "__path__")
     for name, value in vars(present).items():
@@ -161,7 +161,7 @@ def test_an_old_module_name_warns_at_the_line_that_imports_it(monkeypatch):
 
 
 @pytest.mark.slow
-def test_a_storage_with_the_earlier_interface_runs(url):
+def test_storage_with_the_deprecated_interface_warns_and_still_runs_a_node(url):
     with pytest.deprecated_call():
 
         class Own(MemoryStorage):
@@ -174,17 +174,17 @@ def test_a_storage_with_the_earlier_interface_runs(url):
         assert one.propose("a").result(30) == 1
 
 
-def test_replace_takes_the_earlier_name_of_a_setting():
+def test_dataclasses_replace_accepts_the_deprecated_name_of_a_setting():
     with pytest.deprecated_call():
         assert dataclasses.replace(raftplug.Settings(), quiet_after_ms=7).quiesce_after_ms == 7
 
 
-def test_an_enum_of_texts_gives_plain_ids():
+def test_check_id_converts_a_string_enum_member_to_a_plain_string():
     id = check_id(enum.Enum("Ids", {"FIRST": "n1"}, type=str).FIRST)
     assert id == "n1" and type(id) is str
 
 
-def test_a_simulated_register_calls_applied():
+def test_simulation_register_still_calls_its_deprecated_applied_callback():
     counts = []
     with pytest.deprecated_call():
         register = Register(applied=lambda count, history: counts.append(count))

@@ -27,7 +27,7 @@ EXAMPLES = Path(__file__).parents[2] / "examples"
 
 @contextlib.contextmanager
 def running(directory: Path, url: str, commands: list[list[str]]) -> Iterator[list[subprocess.Popen[bytes]]]:
-    """Run Python with these arguments, each in a process."""
+    """Start one Python process for each list of arguments, and kill them all at the end of the block."""
     environment = {**os.environ, "RAFTPLUG_REDIS": url}
     with contextlib.ExitStack() as stack:
         processes = []
@@ -39,7 +39,7 @@ def running(directory: Path, url: str, commands: list[list[str]]) -> Iterator[li
 
 
 @pytest.mark.every_commit
-def test_the_calculator_keeps_its_sum_when_its_leader_stops() -> None:
+def test_calculator_example_keeps_its_sum_when_the_leader_stops() -> None:
     command = [sys.executable, EXAMPLES / "calculator/calculator.py"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60)
     assert done.returncode == 0 and "Traceback" not in done.stderr, done.stderr
@@ -47,7 +47,7 @@ def test_the_calculator_keeps_its_sum_when_its_leader_stops() -> None:
     assert done.stdout in (EXAMPLES / "calculator/README.md").read_text()
 
 
-def test_a_chat_misses_no_message_when_a_server_is_killed(
+def test_chat_example_loses_no_message_when_a_server_is_killed(
     valkey_server: EmbeddedServer,  # noqa: F811
     tmp_path: Path,
 ) -> None:

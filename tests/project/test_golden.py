@@ -1,7 +1,6 @@
-"""The bytes on the wire and on disk are those of tests/project/golden/bytes.txt, on both cores.
+"""The wire and disk formats match tests/project/golden/bytes.txt, on both cores.
 
-After an intended change of a format, `python tests/project/test_golden.py` writes that file again; its diff shows the
-change.
+After an intended format change, run `python tests/project/test_golden.py` to regenerate that file, and review its diff.
 """
 
 from __future__ import annotations
@@ -142,7 +141,7 @@ def snapshot_of(core: Any) -> tuple[StoredSnapshot, list[Piece]]:
 
 
 def items(core: Any) -> Named:
-    """The body of each kind of item but requests and replies."""
+    """Yield the body of each kind of frame item, except requests and replies."""
     for kind, name in enumerate(MESSAGES, 1):
         assert getattr(constants, name) == kind
         yield name, core.Message(kind, 2, 3, 4, 5, 6, 7, True, b"data").encode()
@@ -190,7 +189,7 @@ def frames(core: Any) -> Named:
 
 
 def requests(core: Any) -> Named:
-    """What a client and a node of one member send each other, and what the node tells the directory."""
+    """Yield the requests and replies between a client and a single-node cluster, and the node's directory record."""
     now, operations, seen = 1_000_000, dict[int, str](), dict[str, bytes]()
 
     def see(source: Any, target: Any, message: bytes) -> bool:
@@ -225,7 +224,7 @@ def requests(core: Any) -> Named:
         for _ in range(5_000):
             now += 1_000
             node.turn()
-            if node.cluster_id is not None:  # Before that the client would ask more than once.
+            if node.cluster_id is not None:  # Any earlier, the client would repeat its request.
                 client.turn(now)
             if future.done():
                 return future.result(0)
@@ -240,7 +239,7 @@ def requests(core: Any) -> Named:
         assert operation is not None
         client.ask(operation, asked := Future(), FAR)
         answer(asked)
-    del seen["reply status"]  # It says more with each version.
+    del seen["reply status"]  # It gains fields with each version.
     yield from seen.items()
     (record,) = hub.records.values()
     record = {**record, "core": "", "version": ""}
@@ -289,7 +288,7 @@ def files(core: Any) -> Named:
 
 
 def journal(core: Any) -> Named:
-    """The files of a data directory with the rows of `disk`: without the blocks, or ends of blocks, that are zero."""
+    """Yield the blocks of a data directory that holds the rows of `disk`, omitting zero blocks and trailing zeros."""
     files = RecordedFiles()
     Journal.make(files, entropy)
     opened = Journal(files, "d", entropy=entropy)
@@ -303,7 +302,7 @@ def journal(core: Any) -> Named:
 
 
 def agreement(core: Any) -> Named:
-    """The forms of protocol 3."""
+    """Yield the formats that protocol 3 added."""
     log, code = core.Log(), Code(b"its code", "Adder")
     for fence, version in FENCES.items():
         own = log if version <= 3 else core.Log()  # A later fence would move the indexes of the entries below.
@@ -368,11 +367,11 @@ def everything(core: Any) -> str:
     return HEAD + "".join(f"{name}: {value.hex()}\n" for name, value in made)
 
 
-def test_the_bytes_on_the_wire_and_on_disk_are_what_they_were(core: Any) -> None:
+def test_wire_and_disk_formats_match_the_golden_bytes(core: Any) -> None:
     assert everything(core).splitlines() == GOLDEN.read_text().splitlines()
 
 
-def test_a_directory_that_was_written_earlier_opens_with_its_rows() -> None:
+def test_golden_data_directory_opens_with_its_recorded_rows() -> None:
     golden = {
         name: bytes.fromhex(value)
         for name, _, value in (line.partition(": ") for line in GOLDEN.read_text().splitlines()[1:])

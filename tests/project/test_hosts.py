@@ -1,4 +1,4 @@
-"""The tests depend neither on the settings of a person's shell, nor on the day of the installation."""
+"""The test suite depends neither on the developer's shell environment nor on when its dependencies were installed."""
 
 import os
 import subprocess
@@ -22,7 +22,7 @@ def test_inner():
 
 
 @pytest.mark.process
-def test_no_test_sees_a_server_that_the_shell_names(tmp_path):
+def test_server_urls_in_the_shell_environment_are_hidden_from_tests(tmp_path):
     (tmp_path / "test_inner.py").write_text(INNER_TEST)
     servers = dict.fromkeys(["RAFTPLUG_REDIS", "CELERY_BROKER_URL", "http_proxy", "OF_ANOTHER_LIBRARY"], REFUSED_URL)
     shell = {**os.environ, **servers, "RAFTPLUG_CORE": "python"}
@@ -31,7 +31,7 @@ def test_no_test_sees_a_server_that_the_shell_names(tmp_path):
     assert done.returncode == 0, done.stdout
 
 
-def test_each_package_of_the_tests_has_a_ceiling():
+def test_every_dependency_has_an_upper_bound_in_the_constraints_file():
     _, *lines = (ROOT / "tests" / "constraints.txt").read_text().splitlines()
     ceilings = [Requirement(line) for line in lines]
     assert {bound.operator for each in ceilings for bound in each.specifier} == {"<="}

@@ -1,4 +1,4 @@
-"""The rules stay small, and imports point down."""
+"""Architecture checks: the Raft core stays small, imports go only to lower layers, and the internals pages are true."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ from raftplug._base import constants
 
 SOURCE = Path(__file__).parents[2] / "src" / "raftplug"
 
-# From the bottom up: a package imports only what is listed before it.  Every other module at the top level belongs to
-# the vocabulary, which all of these may use, and which uses none of them.
+# The layers from the bottom up: a package may import only those listed before it.  Every other top-level module is
+# shared vocabulary, which any of these may import, and which imports none of them.
 PACKAGES = (
     "core",
     "classes",
@@ -42,7 +42,7 @@ PACKAGES = (
     "cli",
     "__main__",
 )
-# `__init__` only re-exports names.  Each module of `_compat` stands beside the layer that it serves.
+# Exempt from layering: `__init__` only re-exports names, and each module of `_compat` belongs to the layer it serves.
 FACES = {"__init__", "_compat"}
 FORBIDDEN_IN_RULES = {"time", "datetime", "socket", "threading", "random", "secrets", "logging", "pluggy", "asyncio"}
 
@@ -96,19 +96,19 @@ def _imports(path: Path) -> set[str]:
 
 
 def _room(module: str) -> str:
-    """The file, or the whole of a package in ours, that a module's name stands for."""
+    """Return a module's "room": the top-level module or package of raftplug that contains it."""
     return module.split(".")[1]
 
 
 def _rooms() -> dict[str, set[str]]:
-    """Each room and the other rooms that it imports."""
+    """Map each room (see `_room`) to the other rooms that it imports."""
     found: dict[str, set[str]] = {}
     for path in SOURCE.rglob("*.py"):
         own = path.relative_to(SOURCE).with_suffix("").parts[0]
         found.setdefault(own, set()).update(
             _room(module) for module in _imports(path) if module.startswith("raftplug.") and _room(module) != own
         )
-    # `from raftplug import Node` names no room; nobody inside may write that.
+    # `from raftplug import Node` names no room, and is forbidden within raftplug.
     return {own: others for own, others in found.items() if own not in FACES}
 
 
@@ -136,7 +136,7 @@ def _subpackages() -> dict[str, set[str]]:
 
 
 def _modules_with_types() -> dict[str, set[str]]:
-    """As `_files`, also of the plugins, and with the imports from other packages that only type checkers follow."""
+    """Like `_files`, but including the plugins, and imports between packages that only type checkers follow."""
     modules = {
         ".".join(path.relative_to(root).with_suffix("").parts).removesuffix(".__init__"): path
         for root in (SOURCE.parent, *SOURCE.parents[1].glob("plugins/*/src"))
@@ -155,16 +155,16 @@ def _modules_with_types() -> dict[str, set[str]]:
 
 
 def _package(module: str) -> list[str]:
-    """The plugin, or the package of raftplug, within which types may refer to each other in a circle."""
+    """Return the module's plugin or raftplug package.  Type-only import cycles are allowed within it."""
     return module.split(".")[: 2 if module.startswith("raftplug.") else 1]
 
 
-def test_the_rules_hold_fewer_than_1000_lines_of_code() -> None:
+def test_raft_core_has_fewer_than_1000_lines_of_code() -> None:
     lines = {name: len(_code((SOURCE / name).read_text())) for name in ("core/raft.py", "core/configuration.py")}
     assert sum(lines.values()) < 1000, lines
 
 
-def test_the_rules_import_no_clock_socket_thread_chance_or_logging() -> None:
+def test_raft_core_imports_no_clock_socket_thread_random_or_logging_module() -> None:
     for name in ("core/raft.py", "core/configuration.py"):
         outside = {module.split(".")[0] for module in _imports(SOURCE / name)}
         assert not outside & FORBIDDEN_IN_RULES
@@ -172,7 +172,7 @@ def test_the_rules_import_no_clock_socket_thread_chance_or_logging() -> None:
 
 @pytest.mark.slow
 @pytest.mark.every_commit
-def test_imports_point_down_only() -> None:
+def test_packages_import_only_from_lower_layers() -> None:
     place = {package: number for number, package in enumerate(PACKAGES)}
     rooms = _rooms()
     for own, others in rooms.items():
@@ -183,7 +183,7 @@ def test_imports_point_down_only() -> None:
 
 @pytest.mark.slow
 @pytest.mark.every_commit
-def test_the_client_imports_nothing_of_a_node_or_a_replica() -> None:
+def test_client_package_never_imports_the_node_or_replica_packages() -> None:
     """Neither directly nor through another module."""
     files = _files()
     reached = {module for module in files if module.startswith("raftplug.client.")}
@@ -193,7 +193,7 @@ def test_the_client_imports_nothing_of_a_node_or_a_replica() -> None:
 
 
 @pytest.mark.slow_cases
-def test_a_client_process_loads_nothing_of_a_node_or_a_replica(core: Any) -> None:
+def test_client_process_loads_no_node_or_replica_modules(core: Any) -> None:
     code = """
 import sys, raftplug
 from raftplug.transport.memory import MemoryCluster, MemoryHub
@@ -208,9 +208,9 @@ print([name for name in sys.modules if name.startswith(("raftplug.node", "raftpl
 @pytest.mark.slow
 @pytest.mark.parametrize("graph", [_rooms, _subpackages, _files, _modules_with_types])
 @pytest.mark.every_commit
-def test_imports_go_in_no_circle(graph: Callable[[], dict[str, set[str]]]) -> None:
+def test_import_graph_has_no_cycles(graph: Callable[[], dict[str, set[str]]]) -> None:
     left = graph()
-    while True:  # Take away whatever imports nothing that is left, until nothing is.
+    while True:  # Repeatedly remove the modules that import no remaining module.
         ground = [own for own, others in left.items() if not others & left.keys()]
         if not ground:
             break
@@ -221,7 +221,7 @@ def test_imports_go_in_no_circle(graph: Callable[[], dict[str, set[str]]]) -> No
 
 @pytest.mark.slow
 @pytest.mark.every_commit
-def test_nothing_pickles() -> None:
+def test_source_imports_no_pickle_marshal_shelve_or_dill() -> None:
     for path in SOURCE.rglob("*.py"):
         assert not {"pickle", "marshal", "shelve", "dill"} & {module.split(".")[0] for module in _imports(path)}
 
@@ -229,7 +229,7 @@ def test_nothing_pickles() -> None:
 ROOT = Path(__file__).parents[2]
 
 
-def test_the_protocol_names_each_kind_and_code_by_its_number() -> None:
+def test_protocol_page_lists_every_kind_and_reply_code_with_its_number() -> None:
     rows = (ROOT / "docs" / "internals" / "protocol.md").read_text().splitlines()
     found = [re.match(r"\| (\d+) (?:\| )?`([A-Z_]+)`", row) for row in rows]
     named = {(match[2], int(match[1])) for match in found if match is not None}
@@ -240,7 +240,7 @@ def test_the_protocol_names_each_kind_and_code_by_its_number() -> None:
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("page", ["concepts.md", "turn.md", "protocol.md"])
-def test_the_code_that_a_page_names_is_there(page: str) -> None:
+def test_files_and_members_named_in_the_internals_pages_exist(page: str) -> None:
     names = set(re.findall(r"`([^`\s]+)`", (ROOT / "docs" / "internals" / page).read_text()))
     files = [path for path in SOURCE.rglob("*.py*") if path.suffix in (".py", ".pyx")]
     texts = [path.read_text() for path in files]
@@ -255,7 +255,7 @@ def test_the_code_that_a_page_names_is_there(page: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.every_commit
-def test_what_serves_earlier_releases_is_plugged_in_at_known_places():
+def test_compat_package_is_imported_only_by_the_known_modules():
     """The aliases of moved modules do not count: each package's `__init__` installs its own."""
     importers = {
         own
@@ -269,7 +269,7 @@ def test_what_serves_earlier_releases_is_plugged_in_at_known_places():
         "raftplug.cli.hints",
         "raftplug.node.node",
         "raftplug.replica.agreement.agreement",
-        "raftplug.storage.disk",  # The migration of directories; it needs the interface, so that cannot import it.
+        "raftplug.storage.disk",  # Migrates directories.  That code imports the interface, so not vice versa.
         "raftplug.storage.interface",
         "raftplug.testing.simulation.machines",
     }

@@ -1,4 +1,4 @@
-"""The locks of docs/plugins/, on a fake clock and on real nodes."""
+"""Tests the example lock of docs/plugins/time-and-leases.md, whose code blocks are loaded into `page`."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def wait(world: World, client: Any, ticket: int) -> Future:
 
 
 @pytest.mark.slow_cases
-def test_a_lock_outlives_its_leader_and_passes_on_once_its_lease_ends(core: Any) -> None:
+def test_lock_survives_a_leader_change_and_passes_to_a_waiter_when_its_lease_expires(core: Any) -> None:
     world = World(core, machine=page.Locks)
     client = world.client()
     first = world.result(world.ask(client, {"op": "acquire", "name": "a", "ttl": 5}))
@@ -60,10 +60,10 @@ def test_a_lock_outlives_its_leader_and_passes_on_once_its_lease_ends(core: Any)
     assert [machine.tokens for machine in world.machines.values()] == 3 * [{"a": token}]
 
 
-def test_locks_are_given_in_order_with_tokens_that_grow() -> None:
+def test_lock_is_granted_in_fifo_order_with_increasing_fencing_tokens() -> None:
     generator = random.Random(1)
     machine, at, time_us = page.Locks(), ApplyContext(), 0
-    queue: list[int] = []  # What the lock should have.
+    queue: list[int] = []  # The expected queue of tickets.
     last = 0
     for index in range(1, 5_000):
         at.index = index
@@ -92,7 +92,7 @@ def test_locks_are_given_in_order_with_tokens_that_grow() -> None:
 
 
 @pytest.mark.slow
-def test_the_tests_of_the_page_pass() -> None:
+def test_example_tests_in_the_time_and_leases_guide_pass() -> None:
     page.test_the_lock_survives_its_leader()
     page.test_a_lock_passes_on_when_its_lease_of_an_hour_ends()
 

@@ -1,4 +1,4 @@
-"""little_raft's two scenarios and its transition states, on its own API: three threads, a calculator machine.
+"""Tests the little_raft-compatible API with little_raft's two scenarios, its transition states and its calculator.
 
 Groups of three run on a virtual clock; the tests of a single replica use real time and real queues.
 """
@@ -26,7 +26,7 @@ NOOP = {"delta": 0, "id": 0}
 
 
 class Calculator(StateMachine):
-    """little_raft's machine: adds deltas, remembers which ids were in which state."""
+    """little_raft's example machine: adds deltas, and records the states that each transition id passes through."""
 
     def __init__(self) -> None:
         self.value = 0
@@ -87,7 +87,7 @@ class VirtualQueue(queue.SimpleQueue):
 
 
 class Network:
-    """Inboxes, and the wake-ups of whoever reads them; `deliver` may drop and reorder."""
+    """The replicas' inboxes and wake-up queues.  Messages may be dropped and reordered."""
 
     def __init__(self, ids: list[int], drop: float = 0.0, shuffle: bool = False) -> None:
         self.lock = threading.Lock()
@@ -270,7 +270,7 @@ def test_an_overwritten_transition_is_abandoned_as_conflict_with_leader(start: C
         assert 88 not in each.in_state(TransitionState.Applied)
 
 
-def test_the_cluster_hears_of_a_leader_only_when_it_changes(start: Callable[..., Group]) -> None:
+def test_register_leader_is_called_only_when_the_leader_changes(start: Callable[..., Group]) -> None:
     group = start()
     leader = group.leader()
     group.submit(leader, {"delta": 5, "id": 1})
@@ -303,7 +303,7 @@ def test_one_object_may_be_both_state_machine_and_cluster(core: Any) -> None:
     assert both.value == 3
 
 
-def test_a_replica_on_a_storage_goes_on_with_what_it_applied(core: Any) -> None:
+def test_replica_restarted_on_the_same_storage_recovers_its_applied_state(core: Any) -> None:
     storage = MemoryStorage(0, cluster=names_digest("replica", [0]))
 
     def run(submit: bool) -> Calculator:
@@ -352,7 +352,7 @@ class Till(StateMachine):
             self.applied_ids.append(transition_id)
 
     def get_pending_transitions(self) -> list[Any]:
-        if not self.applied:  # It leads once the no-op is applied.
+        if not self.applied:  # The replica is the leader once the no-op is applied.
             return []
         pending, self.pending = self.pending, []
         return pending
@@ -372,7 +372,7 @@ def test_transitions_and_the_noop_have_the_types_that_the_machine_declares(core:
 
 
 def _resubmit(both: Calculator, wake_ups: queue.SimpleQueue[Any]) -> bool:
-    """Before it leads, a replica abandons what it is handed: hand it over again."""
+    """Submit the transition again if the replica abandoned it because it was not yet the leader."""
     refused = TransitionState.Abandoned(TransitionAbandonedReason.NotLeader)
     if both.in_state(refused) and not both.pending and not both.in_state(TransitionState.Queued):
         both.states.clear()

@@ -14,7 +14,7 @@ SCRIPTS = re.findall(r"^((?:tests|plugins)/\S+\.py)", LONG.read_text(), re.MULTI
 
 @pytest.mark.slow
 @pytest.mark.parametrize("script", sorted(set(SCRIPTS)))
-def test_a_script_of_the_long_runs_can_be_imported(script):
+def test_each_script_of_the_long_ci_runs_can_be_imported(script):
     path = ROOT / script
     program = f"import sys; sys.path[0] = sys.argv[1]; import {path.stem}"
     done = subprocess.run([sys.executable, "-c", program, path.parent], capture_output=True, text=True, check=False)

@@ -74,7 +74,7 @@ def test_the_quick_start_of_the_readme_runs(valkey_server, tmp_path):
     before, after = quick_start().split("redis://localhost:6379")
     example = blocks((ROOT / "README.md").read_text(), "python")[0]
     (tmp_path / "example.py").write_text(example.replace("redis://localhost:6379", valkey_server.url))
-    # Without a compiler, only the choice of a core spares the program a warning.
+    # Without a compiler, the program prints a warning unless a core is chosen explicitly.
     after = after.replace("kill ", f"RAFTPLUG_CORE={core.name} python example.py > printed 2>&1\nkill ")
     after += re.search(r"`(raftplug bench .*?)`", readme("Cython against pure Python"))[1]
     after += " --seconds 0.02 --url $RAFTPLUG_REDIS"
@@ -87,7 +87,7 @@ def test_the_quick_start_of_the_readme_runs(valkey_server, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.every_commit
-def test_the_readme_leads_from_the_quick_start_to_a_call_of_ones_own_package(tmp_path):
+def test_readme_steps_install_a_user_package_and_call_it_on_the_quick_start_cluster(tmp_path):
     text = readme("Your own class")
     example, hook = blocks(text, "python")
     module, project = (tmp_path / name for name in re.findall(r"`(counter/.*?)`", text))
@@ -120,7 +120,7 @@ def test_the_quick_start_stops_nodes_that_still_wait_for_redis(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.every_commit
-def test_the_quick_start_of_the_readme_runs_without_a_redis(tmp_path):
+def test_readme_quick_start_commands_work_against_raftplug_dev(tmp_path):
     with dev() as cluster:
         assert f"`{cluster.redis}`" in cluster.localized((ROOT / "README.md").read_text())
         commands = quick_start().split("done\n")[1].split("kill ")[0]
@@ -153,7 +153,7 @@ def test_the_tutorial_runs_and_its_data_survives_a_restart(tmp_path):
         assert follow(steps[5].replace("LEADER_PID", str(cluster.nodes[leader]["pid"]))).startswith("205\n")
         assert "machine raftplug_bank:Bank" in follow(steps[3])  # While the node is down, to save time.
         with raftplug.Client(cluster.redis, group="bank") as client:
-            assert client.read(["balance", "alice"], 60, at=leader) == 205  # It is back.
+            assert client.read(["balance", "alice"], 60, at=leader) == 205  # The node is back.
 
     beginning = r"(?s)class Bank.*?return self.balances\[account\]\n"
     module.write_text(re.sub(beginning, blocks(steps[6], "python")[0], module.read_text()))
@@ -169,7 +169,7 @@ def test_the_tutorial_runs_and_its_data_survives_a_restart(tmp_path):
 
 
 @pytest.mark.slow
-def test_the_pages_on_keyed_objects_and_side_effects_run(capsys):
+def test_examples_of_the_keyed_objects_and_side_effects_guides_run(capsys):
     define, call, several = blocks((DOCS / "objects.md").read_text(), "python")
     retry, emit, work, repair = blocks((DOCS / "side-effects.md").read_text(), "python")
 
@@ -190,7 +190,7 @@ def test_the_pages_on_keyed_objects_and_side_effects_run(capsys):
 
 @pytest.mark.slow
 @pytest.mark.every_commit
-def test_the_page_on_replicated_classes_runs():
+def test_examples_of_the_replicated_classes_guide_run():
     define, call, wait, mirror, stored, own, test = blocks((DOCS / "replicated.md").read_text(), "python")
     wait = textwrap.indent(wait.replace("timeout=30", "timeout=0") + "    break", "    ")
     cluster = "from raftplug.testing import ThreeNodes\nthree = ThreeNodes(Stock).__enter__()\nclient = three.client\n"
@@ -206,13 +206,13 @@ def embedding_example(word, server, page="embedding.md"):
 
 @pytest.mark.slow
 @pytest.mark.every_commit
-def test_the_embedded_node_continues_from_its_directory(valkey_server, tmp_path):
+def test_embedding_example_resumes_from_its_data_directory(valkey_server, tmp_path):
     example = embedding_example("bootstrap=", valkey_server)
     assert [python("-c", example, cwd=tmp_path) for _ in range(2)] == ["1\n1\n", "2\n2\n"]
 
 
 @pytest.mark.slow
-def test_the_recipe_for_workers_serves_before_and_after_a_fork(valkey_server, tmp_path):
+def test_gunicorn_example_serves_in_both_a_forked_worker_and_its_parent(valkey_server, tmp_path):
     server = f"""
 import multiprocessing
 def serve():
@@ -230,14 +230,14 @@ with raftplug.Node("w", peers=["w"], url={valkey_server.url!r}, groups=groups, d
 
 
 @pytest.mark.slow
-def test_the_steps_for_a_new_transport_end_in_a_working_cluster(tmp_path):
+def test_write_a_transport_steps_end_in_a_working_cluster(tmp_path):
     script = "".join(blocks(section("plugins/transports.md", "Write a transport"), "sh"))
     install = "python -m pip install --no-index --no-deps --no-build-isolation --target site"
     output = shell(script.replace("pip install -e", install), tmp_path, PYTHONPATH=str(tmp_path / "site"))
     assert output.endswith("\ngreen\n")
 
 
-def test_each_problem_code_leads_to_a_section_that_names_it():
+def test_each_problem_code_links_to_a_manual_section_that_mentions_the_code():
     for code, (_, remedy) in CODES.items():
         entry = " ".join(section("reference/problems.md", code).split())
         assert remedy in entry
@@ -248,5 +248,5 @@ def test_each_problem_code_leads_to_a_section_that_names_it():
 
 @pytest.mark.slow
 @pytest.mark.every_commit
-def test_the_reference_is_not_stale():
+def test_generated_reference_is_up_to_date():
     assert python(DOCS / "generate.py", "--check") == ""

@@ -1,4 +1,4 @@
-"""What is shipped: the sdist has all that a build needs and nothing generated; setup.py decides as it is asked to."""
+"""Tests for packaging: the contents of the sdist and wheel, the build options of setup.py, and the project metadata."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ if not (ROOT / "setup.py").exists():
 
 @pytest.fixture
 def tree(tmp_path: Path) -> Path:
-    """A copy of the source tree, to build in; nothing of it is compiled."""
+    """A copy of the source tree to build in, without compiled files."""
     copy = tmp_path / "tree"
     ignored = shutil.ignore_patterns("__pycache__", "*.so", "*.pyd", "*.c", "*.egg-info", "build")
     shutil.copytree(ROOT / "src", copy / "src", ignore=ignored)
@@ -80,7 +80,7 @@ def test_the_sdist_has_the_source_and_nothing_generated(tree: Path, tmp_path: Pa
     assert not [name for name in files if name.endswith((".c", ".so", ".pyc")) or name.startswith("build")]
 
 
-def test_the_wheel_has_what_is_no_module(tree: Path, tmp_path: Path) -> None:
+def test_wheel_includes_the_core_stub_and_py_typed(tree: Path, tmp_path: Path) -> None:
     result = setup(tree, "-q", "bdist_wheel", "-d", str(tmp_path / "dist"), RAFTPLUG_NO_EXT="1")
     assert result.returncode == 0, result.stderr
     (archive,) = (tmp_path / "dist").iterdir()
@@ -88,7 +88,7 @@ def test_the_wheel_has_what_is_no_module(tree: Path, tmp_path: Path) -> None:
         assert {f"raftplug/{name}" for name in ("_core.pyi", "py.typed")} <= set(wheel.namelist())
 
 
-def test_a_broken_compiler_means_pure_python_and_says_so(tree: Path) -> None:
+def test_broken_compiler_falls_back_to_pure_python_with_a_notice(tree: Path) -> None:
     result = setup(tree, "--name", CC="/bin/false")
     assert result.returncode == 0
     assert result.stdout.splitlines()[-1] == "raftplug"
@@ -122,7 +122,7 @@ def test_a_broken_compiler_is_an_error_when_the_extension_is_required(tree: Path
 
 
 @pytest.mark.parametrize(("flags", "has"), [("", False), ("-O3", False), ("-O1 -g", True)])
-def test_debug_information_is_built_only_if_it_is_asked_for(tree: Path, flags: str, has: bool) -> None:
+def test_debug_information_is_built_only_if_cflags_requests_it(tree: Path, flags: str, has: bool) -> None:
     code = (
         "import runpy, setuptools, Cython.Build\n"
         "import pathlib; pathlib.Path('build/cython/src/raftplug').mkdir(parents=True)\n"
@@ -182,13 +182,13 @@ def test_the_build_finds_the_memory_limit_of_a_control_group(script, tmp_path, g
     assert script["cgroup_limits"](tmp_path) == [4096]
 
 
-def test_a_build_in_one_gigabyte_is_serial_and_collects_garbage(script, monkeypatch):
+def test_build_with_one_gigabyte_of_memory_uses_one_job_and_no_lto_or_heapsize_flags(script, monkeypatch):
     monkeypatch.setattr("resource.getrlimit", lambda _: (1 << 30, 1 << 30))
     assert script["jobs"]() == 1
     assert not re.search("-flto|heapsize", str(script["gcc_arguments"]()))
 
 
-def test_a_build_without_make_has_no_partitions(script, monkeypatch):
+def test_build_uses_no_lto_partitions_if_make_is_missing(script, monkeypatch):
     monkeypatch.setattr("shutil.which", lambda _: None)
     assert script["partition_arguments"]() == []
 
@@ -200,7 +200,7 @@ def test_an_error_of_cython_fails_the_build(tree):
     assert result.returncode == 1 and "Cython failed on raftplug._core" in result.stderr
 
 
-def test_without_extension_an_old_one_is_removed(tree: Path) -> None:
+def test_build_with_raftplug_no_ext_removes_a_stale_extension(tree: Path) -> None:
     old = tree / "src/raftplug/_core.cpython-311-x86_64-linux-gnu.so"
     old.write_text("compiled once")
     result = setup(tree, "--name", RAFTPLUG_NO_EXT="1")
@@ -209,7 +209,7 @@ def test_without_extension_an_old_one_is_removed(tree: Path) -> None:
     assert not old.exists()
 
 
-def test_the_extras_hold_what_the_readme_promises(project: dict[str, Any]) -> None:
+def test_dependencies_and_extras_contain_the_documented_packages(project: dict[str, Any]) -> None:
     assert names(project["dependencies"]) == {"redis", "hiredis", "pluggy", "click", "msgpack"}
     extras = {key: names(value) for key, value in project["optional-dependencies"].items()}
     assert extras["embedded"] >= {"fakeredis", "rich"}  # `raftplug demo` with its live table
@@ -238,18 +238,18 @@ def test_the_extras_for_tests_cover_the_extras_of_every_plugin(project):
             assert names(foreign) <= names(extras["test"] + extras["test-slow"]), file
 
 
-def test_no_shared_module_of_the_tests_hides_another():
+def test_shared_helper_modules_have_unique_file_names():
     files = [*ROOT.glob("plugins/*/tests/*.py"), *ROOT.glob("tests/proof/*.py")]
     shared = sorted(file.name for file in files if not file.name.startswith(("test_", "conftest")))
     assert shared == sorted(set(shared))
 
 
-def test_the_command_exists(project: dict[str, Any]) -> None:
+def test_console_script_entry_point_is_callable(project: dict[str, Any]) -> None:
     module, _, function = project["scripts"]["raftplug"].partition(":")
     assert callable(getattr(import_module(module), function))
 
 
-def test_the_installed_version_is_the_projects(project: dict[str, Any]) -> None:
+def test_installed_version_matches_pyproject(project: dict[str, Any]) -> None:
     import raftplug
 
     if raftplug.__version__ == "0":

@@ -56,7 +56,7 @@ def paste(block, shell, directory, failing):
 @pytest.mark.process
 @pytest.mark.parametrize("shell", [BASH, ZSH])
 @pytest.mark.parametrize("block", list(procedures()))
-def test_a_procedure_stops_at_its_first_failure(block, shell, tmp_path):
+def test_pasted_data_changing_shell_block_stops_at_its_first_failure(block, shell, tmp_path):
     calls, status = paste(block, shell, tmp_path / "0", failing=0)
     assert status == 0
     for number, call in enumerate(calls, 1):

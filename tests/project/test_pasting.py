@@ -13,7 +13,7 @@ from support.pages import ROOT
 from support.shells import BASH, ZSH, pasted, require
 
 QUOTED = re.compile(r"""(?s)<<-?'(\w+)'.*?\n\1$|\\.|'[^']*'|"(?:\\.|[^"\\])*\"""", re.MULTILINE)
-# zsh refuses a pattern that matches no file.  These match wherever the manual has them.
+# zsh rejects a glob that matches no file.  These globs do match files wherever the manual uses them.
 PATTERNS = re.compile(r"(plugins|deploy/secrets)/\*|n\?[./]pid")
 UNQUOTED_HAZARD = re.compile(r"(?<!\S)#|(?<!\$)[*?]|\[\S|(?<!\S)=\S|<\w+>")
 EXPANSION_HAZARD = re.compile(r"(?<!\$)![^\s=(]|\$\w+(\[|:[A-Za-z])")
@@ -56,19 +56,19 @@ def remedies():
     "words",
     ["a # b", ".[demo]", "x://h?a=1", "*.so", "=b", '"a!b"', "$PWD:t", "'.[demo]'", "'a # b!c'", "a#b", '"$PWD/a?"'],
 )
-def test_the_rule_agrees_with_the_real_shells(words, tmp_path):
+def test_is_portable_predicts_whether_real_bash_and_zsh_agree(words, tmp_path):
     outputs = {pasted(f"echo {words}", shell, cwd=tmp_path).stdout for shell in (BASH, ZSH)}
     assert is_portable(f"echo {words}") == (len(outputs) == 1)
 
 
 @pytest.mark.slow
-def test_no_command_depends_on_the_shell():
+def test_commands_in_docs_and_messages_mean_the_same_in_bash_and_zsh():
     assert [each for each in (*blocks(), *remedies()) if not is_portable(each)] == []
 
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("shell", [BASH, ZSH])
-def test_every_block_is_valid_syntax(shell):
+def test_every_shell_block_in_the_docs_has_valid_syntax(shell):
     require(shell)
     done = subprocess.run([shell, "-n"], input="\n".join(blocks()), capture_output=True, text=True)
     assert (done.returncode, done.stderr) == (0, "")

@@ -1,4 +1,4 @@
-"""What differs on other systems and Pythons.  The calls of macOS and Windows are imitated."""
+"""Tests behavior that differs between operating systems and Python versions.  macOS and Windows are simulated."""
 
 import errno
 import fcntl
@@ -25,7 +25,7 @@ PLATFORMS = Path(__file__).parents[1] / "platforms"
 
 @pytest.fixture
 def system(monkeypatch):
-    """Imitate a system without Linux's calls, and return the list of its syncs."""
+    """Return a function that simulates a system without Linux's sync calls, and returns a list that records syncs."""
 
     def imitate(full=True, error=0):
         calls = []
@@ -55,7 +55,7 @@ class Length(Sum):
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize(("full", "call"), [(True, F_FULLFSYNC), (False, "fsync")])
-def test_a_node_syncs_only_by_the_strongest_call_of_its_system(system, full, call, tmp_path):
+def test_node_syncs_with_f_fullfsync_if_available_and_otherwise_with_fsync(system, full, call, tmp_path):
     calls = system(full)
     options = {"peers": ["n1"], "url": f"memory://{tmp_path}", "data_dir": tmp_path / "n1"}
     with raftplug.Node("n1", state_machine=Length(), bootstrap=True, **options) as node:
@@ -68,13 +68,13 @@ def test_a_node_syncs_only_by_the_strongest_call_of_its_system(system, full, cal
     assert set(calls) == {call}
 
 
-def test_a_file_system_without_full_sync_gets_fsync(system):
+def test_sync_data_falls_back_to_fsync_if_f_fullfsync_is_unsupported(system):
     calls = system(error=errno.ENOTSUP)
     syncs.sync_data(-1)
     assert calls == [F_FULLFSYNC, "fsync"]
 
 
-def test_a_failed_full_sync_is_not_covered_by_fsync(system):
+def test_sync_data_raises_an_io_error_of_f_fullfsync_without_trying_fsync(system):
     calls = system(error=errno.EIO)
     with pytest.raises(OSError, match=os.strerror(errno.EIO)):
         syncs.sync_data(-1)
@@ -83,14 +83,14 @@ def test_a_failed_full_sync_is_not_covered_by_fsync(system):
 
 @pytest.mark.slow
 @pytest.mark.process
-def test_without_posix_all_modules_import_and_test_clusters_run_and_data_directories_are_refused():
+def test_simulated_windows_imports_modules_and_runs_test_clusters_but_refuses_data_dirs():
     path = os.pathsep.join(filter(None, [str(PLATFORMS / "windows"), os.environ.get("PYTHONPATH")]))
     command = ["env", f"PYTHONPATH={path}", "RAFTPLUG_CORE=python", sys.executable, PLATFORMS / "windows_program.py"]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-def test_without_poll_select_reports_the_same_events(monkeypatch):
+def test_select_fallback_reports_the_same_events_as_poll(monkeypatch):
     ours, theirs = socket.socketpair()
     polls = [syncs.poll()]
     monkeypatch.delattr(select, "poll")
@@ -111,7 +111,7 @@ def test_without_poll_select_reports_the_same_events(monkeypatch):
 
 
 @pytest.mark.skipif(sys.version_info < (3, 14), reason="annotations are evaluated at once before Python 3.14")
-def test_annotations_may_name_what_only_a_type_checker_imports():
+def test_annotations_may_use_names_that_are_undefined_at_run_time():
     class Stock:
         def __init__(self, directory: Unknown):  # noqa: F821
             pass

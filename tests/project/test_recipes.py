@@ -1,4 +1,4 @@
-"""The manual's long-running programs survive a pause, a kill, and a Redis with TLS that is away and returns empty."""
+"""The manual's long-running programs survive a pause, a kill, and a TLS Redis that goes down and restarts empty."""
 
 import contextlib
 import json
@@ -91,7 +91,7 @@ class Site:
         return (self.directory / "log").read_text()
 
     def pids(self, event):
-        """The process of each line "EVENT in PID"."""
+        """Return the PID of each log line "EVENT in PID"."""
         return [int(pid) for pid in re.findall(rf"{event} in (\d+)\n", self.log())]
 
     def sole(self, event, *, but=None):
@@ -153,7 +153,7 @@ def workers_that_show(page, port, count):
 
 @pytest.mark.every_commit
 @pytest.mark.parametrize("server", OPTIONS)
-def test_exactly_one_worker_works_and_all_see_the_flags(site, server):
+def test_web_recipes_elect_one_poller_and_update_flags_in_all_workers_despite_faults(site, server):
     import_large(server)
     for name in ("flags.py", "shop.py", "service.py", "gunicorn.conf.py"):
         text = block("recipes.md", f"# {name}\n").replace("ttl=10", f"ttl={TTL_S}").replace("(1)", "(0.1)")
@@ -203,7 +203,7 @@ def test_exactly_one_worker_works_and_all_see_the_flags(site, server):
     assert "Traceback" not in site.log()
 
 
-def test_the_recipes_work_with_django_and_can_be_tested(site):
+def test_recipes_work_with_django_and_their_example_test_passes(site):
     def page():
         with contextlib.suppress(OSError), urllib.request.urlopen(f"http://127.0.0.1:{port}") as response:
             return json.load(response)["page"]
@@ -221,7 +221,7 @@ def test_the_recipes_work_with_django_and_can_be_tested(site):
     assert subprocess.call([sys.executable, "-m", "pytest"], cwd=site.directory, env=environment) == 0
 
 
-def test_no_line_of_a_recipe_is_wider_than_its_box():
+def test_recipe_code_lines_have_at_most_76_characters():
     boxes = (ROOT / "docs/recipes.md").read_text().split("```")[1::2]
     assert max(len(line) for box in boxes for line in box.splitlines()) <= 76
 
@@ -268,7 +268,7 @@ threading.Event().wait()
 """
 
 
-def test_workers_watches_and_the_scheduler_go_on(site):
+def test_documented_workers_watches_and_scheduler_survive_pauses_kills_and_an_outage(site):
     site.write("loops.py", LOOPS)
     site.write("queue", block("queue.md", "while True"))
     site.write("outbox", block("side-effects.md", "in outbox:").replace("lease=30", "lease=10"))
@@ -331,7 +331,7 @@ def done(**_):
 """
 
 
-def test_celerys_workers_and_one_beat_go_on(site):
+def test_celery_workers_and_a_single_active_beat_survive_pauses_kills_and_an_outage(site):
     site.write("tasks.py", block("celery.md", "def add(").replace("redis://127.0.0.1:7379", site.url) + BEAT)
     beat = block("primitives.md", "celery -A shop beat").replace("shop", "tasks")
     worker = "celery -A tasks worker --concurrency 1 --hostname "
@@ -366,7 +366,7 @@ def poll(stop):
 """
 
 
-def test_the_last_step_of_the_recipes_job_has_its_pool_and_its_folder(site):
+def test_elected_job_can_use_its_thread_pool_and_temporary_directory_at_gunicorn_shutdown(site):
     import_large("gunicorn")
     site.write("gunicorn.conf.py", block("recipes.md", "# gunicorn.conf.py\n") + EXPORT)
     site.write("shop.py", "def app(environ, start_response): ...")
@@ -399,7 +399,7 @@ begun.wait()
 """
 
 
-def test_the_last_step_of_a_job_can_send_and_receive_through_celerys_broker(site):
+def test_elected_job_can_use_the_celery_broker_during_interpreter_shutdown(site):
     site.write("sender.py", SENDER)
     sender = site.start("sender")
     assert sender.wait(PATIENCE_S) == 0

@@ -174,7 +174,7 @@ def test_the_status_page_lists_every_field_of_a_real_status(tmp_path):
 @pytest.mark.slow
 @pytest.mark.process
 @pytest.mark.server
-def test_the_status_page_lists_every_field_that_the_command_prints():
+def test_the_status_page_lists_every_field_of_raftplug_status_json():
     with NodeProcesses("kv", ["n1"], options=lambda id: ["--serve", f"http://127.0.0.1:{free_ports(1)[0]}"]) as cluster:
         command = [sys.executable, "-m", "raftplug", "status", "--json", "--redis", cluster.url]
         status = json.loads(subprocess.run(command, capture_output=True, check=True).stdout)

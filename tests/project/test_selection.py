@@ -36,7 +36,7 @@ def selected(directory, *options):
 
 
 @pytest.mark.slow
-def test_the_tenths_divide_the_slow_cases_and_each_has_the_chosen_tests(tmp_path):
+def test_tenth_option_partitions_slow_cases_and_always_includes_every_commit_tests(tmp_path):
     (tmp_path / "test_sample.py").write_text(TESTS)
     (tmp_path / "pytest.ini").write_text("[pytest]\nmarkers =\n slow\n slow_cases\n every_commit\n")
     assert selected(tmp_path, "-m", "not slow") == ["test_quick", "test_matrix[0]"]
@@ -44,6 +44,6 @@ def test_the_tenths_divide_the_slow_cases_and_each_has_the_chosen_tests(tmp_path
     assert runs == {"test_whole[0]": 10, "test_whole[1]": 1} | {f"test_matrix[{n}]": 1 for n in range(1, 60)}
 
 
-def test_a_missing_large_package_fails_its_test_and_names_the_extra():
+def test_import_large_fails_the_test_and_names_the_extra_if_the_package_is_missing():
     with pytest.raises(pytest.fail.Exception, match=r"no_such_package.*test-slow"):
         import_large("no_such_package")

@@ -23,7 +23,7 @@ from support.waiting import wait_until
 pytestmark = [pytest.mark.process, pytest.mark.server, pytest.mark.slow]
 
 
-def test_every_acknowledged_order_is_there_once(tmp_path, core):
+def test_acknowledged_orders_are_stored_exactly_once_through_a_crash_and_an_upgrade(tmp_path, core):
     paths = {version: install(version, tmp_path / version) for version in ("v1", "v2")}
     (port,), bought, done = free_ports(1), [], threading.Event()
 
@@ -95,7 +95,7 @@ def test_every_acknowledged_order_is_there_once(tmp_path, core):
         assert not any("diverged" in cluster.log(id) for id in PEERS)
 
 
-def test_every_checkout_is_ordered_once_and_confirmed(tmp_path):
+def test_every_checkout_is_ordered_once_and_confirmed_through_crashes_and_upgrades(tmp_path):
     release, shop, upgraded = (sys.executable, {}), install("v1", tmp_path / "v1"), install("v2", tmp_path / "v2")
     edited = install("v1", tmp_path / "edited", CART_EDIT)
     with (

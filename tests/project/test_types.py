@@ -1,4 +1,4 @@
-"""A type checker sees the mistakes in a user's program."""
+"""Type checkers report exactly the lines of PROGRAM that are marked as wrong, and accept examples and new plugins."""
 
 import json
 import re
@@ -154,12 +154,12 @@ def test_mypy_finds_exactly_the_wrong_names_values_and_result_types(tmp_path, py
 
 @pytest.mark.process
 @pytest.mark.slow
-def test_pyright_finds_the_same_and_nothing_in_the_examples(tmp_path, pytestconfig, monkeypatch):
+def test_pyright_flags_exactly_the_wrong_lines_and_nothing_in_the_examples(tmp_path, pytestconfig, monkeypatch):
     pytest.importorskip("pyright", reason="pyright is not installed; the extra `lint` has it")
     root = pytestconfig.rootpath
     sources = [root / "src", *root.glob("plugins/*/src"), root / "examples/shop/v1"]
     (tmp_path / "pyrightconfig.json").write_text(json.dumps({"extraPaths": list(map(str, sources))}))
-    # To pyright, a property that is taken from its class has no type of its value.
+    # pyright does not know the value type of a property that is accessed through its class.
     (tmp_path / "program.py").write_text(re.sub(r"assert_type\((.*Stock\.total.*), int\)", r"_ = \1", PROGRAM))
     shutil.copytree(root / "examples", tmp_path / "examples")
     monkeypatch.setenv("PYRIGHT_PYTHON_IGNORE_WARNINGS", "1")  # Else it asks PyPI for a newer version.
