@@ -818,7 +818,7 @@ MUTANTS = (
         "Replica._turn",
         "if driver.leader != self._leader:",
         "if driver.leader is not None:",
-        tests=("tests/project/test_little_raft.py::test_the_cluster_hears_of_a_leader_only_when_it_changes",),
+        tests=("tests/project/test_little_raft.py::test_register_leader_is_called_only_when_the_leader_changes",),
     ),
     Mutant(
         "a write is not handed to the storage",
@@ -826,7 +826,9 @@ MUTANTS = (
         "Replica._turn",
         "self._storage.commit([write])",
         "pass",
-        tests=("tests/project/test_little_raft.py::test_a_replica_on_a_storage_goes_on_with_what_it_applied",),
+        tests=(
+            "tests/project/test_little_raft.py::test_replica_restarted_on_the_same_storage_recovers_its_applied_state",
+        ),
     ),
     Mutant(
         "the machine's pending transitions are not taken",
@@ -892,7 +894,7 @@ MUTANTS = (
         "max(",
         "min(",
         tests=(
-            "plugins/raftplug-sqlite/tests/test_sql_machine_readers.py::test_a_read_passes_a_statement_only_until_a_replica_has_shown_it",
+            "plugins/raftplug-sqlite/tests/test_sql_machine_readers.py::test_read_bypasses_a_running_write_only_until_some_replica_exposes_its_result",
         ),
     ),
     Mutant(
@@ -902,7 +904,7 @@ MUTANTS = (
         "decode(answer.result(0))",
         "decode(answer.result(0)) or 0",
         tests=(
-            "plugins/raftplug-sqlite/tests/test_sql_machine_readers.py::test_a_read_passes_a_statement_only_until_a_replica_has_shown_it",
+            "plugins/raftplug-sqlite/tests/test_sql_machine_readers.py::test_read_bypasses_a_running_write_only_until_some_replica_exposes_its_result",
         ),
     ),
 )
