@@ -73,7 +73,7 @@ class BadDisk(contextlib.ExitStack):
         self._sqlite_pread = None
 
     def remember(self) -> None:
-        """Note the present content, which a lost write brings back."""
+        """Save the current file contents, which a lost write later brings back."""
         self._earlier = self._contents()
 
     def strike(self, faults=()) -> tuple[str, Path, int]:

@@ -52,7 +52,7 @@ SCRUB_S = 3
 SCRUB_TAKES_MS = 500
 HAS_SCRUB = hasattr(Settings(), "scrub_interval_ms")  # The search also runs on releases without it.
 LOST_VOTE = "a newer term, vote or identity may have been in it.*empty directory|Input/output error.*check the disk"
-"""The refusals of a start whose newest journal records are damaged or unreadable."""
+"""Matches the startup errors of a node whose newest journal records are corrupt or unreadable."""
 _logger = logging.getLogger("search")
 
 
@@ -124,7 +124,7 @@ class Operator:
     # -- invariants ----------------------------------------------------------------------------------------------------
 
     def observe(self):
-        """Check that all nodes run, and tick off the wrong answers that they report."""
+        """Check that all nodes are running, and cross off the wrong responses that they have reported."""
         for id, node in self.d.nodes.items():
             assert node.failure is None, f"no node may exit, but {id} did: {node.failure}"
             assert id == self.victim or not self.findings(id).total(), (
@@ -217,7 +217,7 @@ class Operator:
         return {id: node.status()["problems"] for id, node in self.d.nodes.items()}
 
     def findings(self, id):
-        """Return how often a node has found damage, by its process, since each start counts from 0."""
+        """Return a node's number of corruption findings, keyed by its `Node` object, since a restart resets it."""
         node = self.d.nodes[id]
         return Counter({node: node.status().get("damage", {}).get("findings", 0)})
 

@@ -1,10 +1,10 @@
-"""Opens what crashes and damage leave of a data directory: `python tests/proof/disk_states.py --json` prints how many.
+"""Opens crashed and corrupted data directories: `python tests/proof/disk_states.py --json` prints how many.
 
-A trace runs over files in memory: votes, appends, truncations, changes of members, snapshots, compactions, backups, new
-and restored groups, recoveries, repairs and restarts.  At each write, sync and change of a name, a crash may keep any
-part of what is not synced (Pillai et al., "All File Systems Are Not Created Equal", OSDI 2014).  Each state must open
-with everything that was acknowledged, and at most the one transaction more that was under way.  Damage of the files
-must leave the same state, or be refused.
+A trace runs over in-memory files: votes, appends, truncations, membership changes, snapshots, compactions, backups, new
+and restored groups, recoveries, repairs and restarts.  At each write, sync and directory change, a crash may keep any
+part of the unsynced data (Pillai et al., "All File Systems Are Not Created Equal", OSDI 2014).  Each state must open
+with everything that was acknowledged, plus at most the one transaction in progress.  Corrupted files must open with
+the same state, or be refused.
 """
 
 from __future__ import annotations
@@ -53,10 +53,10 @@ def small_files() -> None:
 
 
 def state_of(rows: Transactional) -> State:
-    """All that a node would find.
+    """Return everything that a node would load from these rows.
 
     Raises:
-        StorageError: it is refused.
+        StorageError: the storage refuses to open.
     """
     try:
         storage = RecordStorage(Planned(rows), "n1", entropy=bytes)
@@ -78,7 +78,7 @@ def state_of(rows: Transactional) -> State:
 
 
 def _above(blocks: Sequence[bytes], base: int) -> bytes:
-    """The entries above the snapshot: what lies below it may stay for a while."""
+    """Return the entries after the snapshot.  Earlier ones are ignored, since they may stay for a while."""
     block, at = b"".join(blocks), 0
     while at < len(block) and _HEADER.unpack_from(block, at)[0] <= base:
         at += _HEADER.size + _HEADER.unpack_from(block, at)[3]
@@ -86,7 +86,7 @@ def _above(blocks: Sequence[bytes], base: int) -> bytes:
 
 
 class Mirrored(Journal):
-    """A journal whose transactions also go into a dict, which says what must be there after each."""
+    """A journal that also applies its transactions to an in-memory model, which gives the expected states."""
 
     model: MemoryRows
     states: list[Callable[[], State]]
@@ -119,15 +119,15 @@ def _once(function: Callable[[], State]) -> Callable[[], State]:
 
 
 class Trace:
-    """A node's storage that does one random thing after another.
+    """A node's storage, on which `step` performs random operations.
 
     Args:
-        files: where.
-        seed: of what it does.
+        files: the in-memory data directory.
+        seed: determines the operations.
 
     Attributes:
-        acknowledged: how many of `states` are.
-        states: what must be found after each transaction.
+        acknowledged: how many of `states` have been acknowledged.
+        states: the expected state after each transaction.
     """
 
     def __init__(self, files: RecordedFiles, seed: int) -> None:
@@ -146,7 +146,7 @@ class Trace:
         self.appends: list[str] = []  # The groups of the next steps, which only append, as nearly all commits do.
 
     def start(self, bootstrap: bool = False) -> None:
-        """Open the directory, and write what a start writes."""
+        """Open the directory, and perform the writes of a node's startup."""
         if bootstrap:
             Journal.make(self.files, self.generator.randbytes)
         self.journal = Mirrored(self.files, "d", entropy=self.generator.randbytes)
@@ -162,7 +162,7 @@ class Trace:
         self.acknowledged = len(self.states)
 
     def step(self) -> None:
-        """Do one thing."""
+        """Perform one random operation."""
         draw = self.generator
         if draw.random() < 0.04 and self.terms:
             if draw.random() < 0.5:
@@ -260,7 +260,7 @@ class Trace:
 
 
 def opened(image: Image) -> State:
-    """What a start finds in an image; the same as `state_of`, or an error."""
+    """Return the state that a node would load from an image.  Raises like `state_of`."""
     if FILE_NAME not in image:
         return ()
     return state_of(Journal(ReadFiles(image), "d"))
@@ -270,11 +270,11 @@ def opened(image: Image) -> State:
 
 
 def crash_states(seed: int, steps: int, most: int) -> Iterator[tuple[Image, list[Callable[[], State]]]]:
-    """Images that crashes leave during a trace, and the states that each may open with.
+    """Yield the images that crashes can leave during a trace, each with the states that it may open with.
 
     Args:
-        steps: of the trace.
-        most: images at one moment, for each state of the names.
+        steps: the length of the trace.
+        most: the limit on images at one moment, for each state of the directory entries.
     """
     waiting: list[Image] = []
     generator = random.Random(seed)
@@ -297,7 +297,7 @@ def crash_states(seed: int, steps: int, most: int) -> Iterator[tuple[Image, list
 
 
 def check_crash(image: Image, allowed: Sequence[Callable[[], State]]) -> str | None:
-    """What is wrong with what a crash left; None if nothing is."""
+    """Return what is wrong with an image left by a crash, or None."""
     try:
         found = opened(image)
     except errors.StorageError as error:
@@ -313,8 +313,8 @@ class Moment(NamedTuple):
 
     Args:
         image: its files.
-        states: what it opens with, and before that what it opened with one transaction ago.
-        is_closed: whether its process ended well.
+        states: the expected states before and after the last transaction.
+        is_closed: whether the process shut down cleanly.
         earlier: images of the same directory at earlier moments.
     """
 
@@ -344,7 +344,7 @@ def moments(seed: int, steps: int) -> Iterator[Moment]:
 
 
 def fields(name: str, data: bytes) -> list[tuple[str, int, int]]:
-    """What a file consists of: each field's name, start and end."""
+    """Return the name, start and end of each field in a file."""
     if name == FILE_NAME:
         return [("format", 0, len(data))]
     header = segment.decode_header(data, len(data))
@@ -374,7 +374,7 @@ KINDS = ("bit", "zero", "0xff", "stale block", "swapped blocks", "truncated", "d
 
 
 def damaged(moment: Moment, generator: random.Random) -> tuple[str, str, Image] | None:
-    """The kind and the place of a random damage, and what it makes of the image; None if that is nothing."""
+    """Corrupt an image at random.  Return the kind, the field and the new image, or None if nothing changed."""
     image = dict(moment.image)
     name = generator.choice(sorted(image))
     data = image[name]
@@ -405,7 +405,7 @@ def damaged(moment: Moment, generator: random.Random) -> tuple[str, str, Image] 
 
 
 def check_damage(moment: Moment, kind: str, image: Image) -> tuple[str, str | None]:
-    """What became of a damaged image, and what is wrong with that; None if nothing is."""
+    """Open a corrupted image.  Return the outcome, and what is wrong with it or None."""
     if FILE_NAME not in image:
         return "refused", None  # The directory says so: see `directory.parts`.
     try:
@@ -439,7 +439,7 @@ def _is_same(found: State, wanted: State) -> bool:
 
 
 def check_fault(seed: int, steps: int, number: int, code: int) -> tuple[str, str | None] | None:
-    """Let one call of a trace fail: what it was, and what is wrong with what follows; None if there is no such call."""
+    """Make file call `number` of a trace fail.  Return the call and any wrong result; None if it is never reached."""
     seen: list[str] = []
 
     def fails(what: str, call: int) -> OSError | None:

@@ -1,4 +1,4 @@
-"""Small-scope exhaustion: every interleaving of a small group over the real rules, breadth first, up to a bound.
+"""A bounded model checker: explores every interleaving of a small group of real `Raft` objects, breadth first.
 
     python tests/proof/exhaustion.py --states 1000000 [--json]
 
@@ -14,26 +14,26 @@ Three replicas run `Raft` of the Python core, unchanged.  In each state any one 
 * `--compactions` times in a run (0 unless asked) a replica stores a snapshot and compacts its log behind it;
 * once in a run (`--crashes`) a replica crashes, before or after the write that is under way, and starts from its disk.
 
-After each of them this must hold, of the whole run and not only of what is in memory: election safety, log matching,
-leader completeness, state machine safety; a committed entry is on the disks of a majority; no vote, term or
-acknowledgement leaves that is not on disk; on one replica term and commit index never go back but by a crash, and a
-vote never changes within its term, even by a crash.
+After each event, these must hold for the whole run, not only for the state in memory: election safety, log matching,
+leader completeness and state machine safety.  A committed entry is on the disks of a majority.  No vote, term or
+acknowledgement is sent before it is on disk.  A replica's term and commit index decrease only in a crash, and its
+vote never changes within a term, even in a crash.
 
-Breadth first from an empty group alone would spend a million states on first elections.  So the search begins in every
-state of one run at once: an election, a transition committed, another that reaches nobody, a second leader that
-replaces it (`--start` leaves these out).  A bound of depth D is then: any D events in any order, after any point of
-that run.  `--quick` goes deeper by leaving out two kinds of interleavings: each write is durable at once, and a
-campaign begins by an exchange of pre-votes with one peer that nothing comes between.
+Starting from an empty group alone would spend a million states on first elections.  So the search starts from every
+state of a scripted run: an election, a committed transition, another that reaches nobody, and a second leader that
+replaces it (`--start` omits this run).  Depth D then covers any D events in any order, after any point of that run.
+`--quick` searches deeper by omitting two kinds of interleaving: each write is durable immediately, and a campaign
+starts with an atomic exchange of pre-votes with one peer.
 
-What makes it smaller, and loses nothing: an answer that its receiver must ignore whatever still happens (a vote of a
-term that its disk has left, say) is forgotten at once; in the first state of all, only replica 1 acts.
+Two reductions lose no coverage.  A response that its receiver must ignore whatever happens next, such as a vote for a
+term older than the one on its disk, is dropped immediately.  In the initial state, only replica 1 acts.
 
-What makes it small, and what it therefore does not cover: identical messages in flight are one; times are counted in
-halves of election timeouts (a heartbeat is one, and there is no random delay); each input is a turn of its own; no
-reads or changes of members.  So the result is "checked to this bound", and nothing more.
+Other simplifications do limit coverage.  Identical messages in flight are merged.  Time advances in halves of an
+election timeout (the heartbeat interval), with no random delay.  Each input gets a separate loop iteration.  There are
+no reads or membership changes.  So the result is "checked to this bound", and nothing more.
 
-How it is fast: a replica's rules depend on nothing but its own state and the input.  Each distinct local state and
-message gets a number, each (local state, input) is computed once by the rules, and the search itself handles numbers.
+For speed, each distinct local state and message gets a number, and the search handles only numbers.  `Raft` depends
+only on its state and the input, so each pair of local state and input is computed once.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ from rules import step
 
 
 def copy(thing: Any) -> Any:
-    """Another object with the same attributes: those of the core refuse `copy.copy`, since they would share parts."""
+    """Return a shallow copy.  The core's objects refuse `copy.copy`, since the copies would share their parts."""
     made = object.__new__(type(thing))
     for each in type(thing).__mro__:
         for name in getattr(each, "__slots__", ()):
@@ -102,7 +102,7 @@ class Violation(Exception):
 
 
 class Disk(NamedTuple):
-    """What is durable of one replica."""
+    """The durable state of one replica."""
 
     term: int
     vote: int | None
@@ -111,7 +111,7 @@ class Disk(NamedTuple):
 
 
 class Local(NamedTuple):
-    """One replica: its rules, its disk, the write that is under way (or None), and what the checks look at."""
+    """One replica: its `Raft` object, its disk, the write in progress (or None), and the values to check."""
 
     raft: Any
     disk: Disk
@@ -123,7 +123,7 @@ class Local(NamedTuple):
 
 
 class Budget(NamedTuple):
-    """What a run has used up, and what must be remembered of it to check it."""
+    """How much of each bound a run has used, and the history that the safety checks need."""
 
     crashes: int
     faults: int
@@ -135,7 +135,7 @@ class Budget(NamedTuple):
 
 
 class Step(NamedTuple):
-    """What an input does to a replica: its next local state, and the numbers of what it sends; or what it violates."""
+    """The effect of an input on a replica: its next local state and sent messages, as numbers, or a violation."""
 
     local: int
     sent: tuple[int, ...]
@@ -150,9 +150,9 @@ class Exhaustion:
 
     Args:
         terms, entries, crashes, faults, beats, compactions: the bounds.
-        rules: the class `Raft` of the Python core, or one that is to be shown wrong.
-        from_start: begin with an empty group only.
-        quick: quick disks and quick pre-votes.
+        rules: the Python core's `Raft` class, or a subclass with a planted bug.
+        from_start: start only from an empty group.
+        quick: make disk writes instant and pre-votes atomic.
     """
 
     def __init__(
@@ -203,7 +203,7 @@ class Exhaustion:
         return raft, disk, None, disk.entries[: disk.base]
 
     def clone(self, raft: Any) -> Any:
-        """Another Raft in the same state, which shares with the first only what neither changes."""
+        """Return a copy of a `Raft` object, which shares only the parts that neither changes."""
         other = object.__new__(type(raft))
         fields = other.__dict__
         fields.update(raft.__dict__)
@@ -219,7 +219,7 @@ class Exhaustion:
         return other
 
     def number_local(self, id: int, raft: Any, disk: Disk, writing: Any, compacted: tuple[Any, ...]) -> int:
-        """The number of a local state; its clock is set back, so that the same situation later is the same state."""
+        """Return the number of a local state.  Its clock is reset, so states that differ only in time are equal."""
         late = raft.now - LONG_AGO
         raft.now = LONG_AGO
         raft.contact = max(raft.contact - late, LONG_AGO - ELECTION)
@@ -265,13 +265,13 @@ class Exhaustion:
         return number
 
     def step(self, id: int, number: int, verb: int, message: int) -> Step:
-        """What an input does to a replica; computed once."""
+        """Return the effect of an input on a replica.  The result is cached."""
         key = (number, verb, message)
         found = self.steps.get(key)
         if found is None:
             try:
                 found = self.compute(id, self.locals[number], verb, message)
-            except Exception as error:  # The rules found it themselves, or broke down.
+            except Exception as error:  # `Raft` detected a violation itself, or crashed.
                 found = Step(number, (), f"{type(error).__name__}: {error}")
             self.steps[key] = found
         return found
@@ -367,7 +367,7 @@ class Exhaustion:
     # -------------------------------------------------------------- the group
 
     def moves(self, state: State) -> Iterator[tuple[int, int]]:
-        """All that may happen: pairs (verb, message or replica)."""
+        """Yield every possible event, as (verb, message or replica)."""
         if state == self.start:
             yield (ASK, 12) if self.quick else (CAMPAIGN, 1)
             return
@@ -449,7 +449,7 @@ class Exhaustion:
         return (number, *ids, *flight)
 
     def ask(self, state: State, id: int, peer: int) -> State:
-        """A campaign whose pre-vote one peer answers at once; the other's answer is lost, or is the same."""
+        """Start a campaign whose pre-vote `peer` answers immediately.  The other response is lost or the same."""
         after = self.move(state, CAMPAIGN, id)
         for source, target, kind in ((id, peer, PRE_VOTE), (peer, id, PRE_VOTE_RESPONSE)):
             for each in after[4:]:
@@ -505,7 +505,7 @@ class Exhaustion:
                 self.matching.add((other, mine))
 
     def remember(self, number: int, id: int, local: int, ids: list[int]) -> int:
-        """The budget after a replica has moved: who has led and what is committed, checked against what was."""
+        """Check a replica's new state against the earlier leaders and commits, and return the updated budget."""
         key = (number, id, local)
         found = self.after.get(key)
         if found is None:
@@ -559,7 +559,7 @@ class Exhaustion:
         """Search until `states` distinct states are known, or there are no more.
 
         Raises:
-            Violation: with the shortest way there, one event a line.
+            Violation: with the shortest sequence of events that leads to it, one per line.
         """
         parents = self.parents
         if not self.from_start:
@@ -587,7 +587,7 @@ class Exhaustion:
         self.exhausted = True
 
     def follow_run(self) -> None:
-        """One run to begin in: 1 leads and commits, then is heard by nobody; 2 leads the next term, with 3."""
+        """Add the scripted run's states: 1 leads, commits and is isolated; then 2 leads the next term, with 3."""
         state = self.start
 
         def go(verb: int, what: int) -> None:
@@ -626,7 +626,7 @@ class Exhaustion:
             settle({1, 2, 3})
 
     def way(self, state: State, verb: int, what: int) -> str:
-        """How the search came to this event."""
+        """Describe the sequence of events that ends with this one."""
         events = [(verb, what)]
         while True:
             parent = self.parents[state]
@@ -672,7 +672,7 @@ class Exhaustion:
 
 
 def _promise(id: int, message: Any, disk: Disk, log: tuple[tuple[int, bytes], ...]) -> str:
-    """What is wrong with a message that leaves now: it promises what is not on the disk.  Empty if nothing is."""
+    """Return the violation if an outgoing message promises something that is not on disk, else an empty string."""
     if message.kind in (PRE_VOTE, PRE_VOTE_RESPONSE):
         return ""
     if message.term > disk.term:
@@ -698,7 +698,7 @@ def _no_delay(bound: int) -> int:
 
 
 def _frozen(value: Any) -> Any:
-    """A state in a form that can be hashed, of the same value for the same state."""
+    """Return a hashable form of a state.  Equal states give equal values."""
     if hasattr(value, "log"):
         return tuple(
             (name, _frozen(each))
@@ -726,7 +726,7 @@ def _frozen_ready(ready: Any) -> Any:
 
 
 def _state(data: bytes) -> Any:
-    """What a snapshot of this tool holds: the entries it stands for."""
+    """Decode one of this search's snapshots, which holds the entries that it replaces."""
     return ast.literal_eval(data.decode())
 
 

@@ -32,7 +32,7 @@ from support.small_disks import PLENTY, SmallDisks
 ACTS = 14
 MB = 1 << 20
 ROOM = MB
-"""What other files must leave for a node to take the small writes of a whole run."""
+"""The free disk space that a node needs for the small writes of a whole run."""
 PAUSE_S = 3
 """Six election timeouts."""
 ASKED_S = 15
@@ -149,7 +149,7 @@ class Operator:
         return {each.name for each in (self.d.root / id).iterdir() if not SEGMENT.fullmatch(each.name)}
 
     def is_level(self, id):
-        """Whether a node needs no snapshot of another one's."""
+        """Return whether a node can catch up without another node's snapshot."""
         rows = {group: [node.status(group) for node in self.d.nodes.values()] for group in self.acknowledged}
         return all(
             self.d.nodes[id].status(group)["last"] >= max(row["metrics"]["snapshot_index"] for row in each)
@@ -203,7 +203,7 @@ class Operator:
         self.write(1, ["size", self.random.choice((1000, MB, 3 * MB, 6 * MB))])
 
     def do_exhaust(self):
-        """The log itself takes the last room of full disks.  The others have plenty."""
+        """Let the log use up the last space on some full disks, while the other disks have plenty."""
         full = self.some()
         self.free(IDS)
         self.fill(full, 0)

@@ -1,10 +1,10 @@
-"""Random and damaged frames, messages and blocks, on their way into a replica: refused by a typed error, or taken.
+"""Fuzzes a replica with random and corrupted frames, messages and blocks.  Each is accepted or raises a typed error.
 
     python tests/proof/fuzz.py CORE SEED COUNT
 
-Each case begins with what a replica may really send (or with noise), damages it in some places, and hands it to
-`decode_frame`, `Message.decode`, `Raft.step` or the log.  What is refused changes nothing in a log; what is taken is
-encoded again to the same bytes.
+Each case starts from valid data (or random bytes), corrupts it in a few places, and passes it to `decode_frame`,
+`Message.decode`, `Raft.step` or the log.  Rejected input must leave the log unchanged, and accepted input must encode
+back to the same bytes.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ EDGES = (0, 1, 2, 3, 127, 255, (1 << 31) - 1, (1 << 32) - 1, LIMIT - 2, LIMIT - 
 
 
 def a_log(core: Any, rng: random.Random, kinds: tuple[int, ...] = (0, 1, 2, 3, 4, 200)) -> Any:
-    """A log of a few entries; one of kind 4 holds no configuration."""
+    """Return a log of a few entries.  Entries of kind 4 do not hold a valid configuration."""
     log = core.Log(rng.choice((0, 0, 3, 1 << 40)), 2, rng.getrandbits(32))
     term = 2
     for _ in range(rng.randrange(12)):
@@ -37,7 +37,7 @@ def a_log(core: Any, rng: random.Random, kinds: tuple[int, ...] = (0, 1, 2, 3, 4
 
 
 def damaged(data: bytes, rng: random.Random) -> bytes:
-    """Flip, insert, drop, repeat or overwrite with a number at an edge, some times; often nothing at all."""
+    """Apply up to five changes, often none: flip, insert, drop or repeat bytes, or write a boundary value."""
     changed = bytearray(data)
     for _ in range(rng.choice((0, 0, 1, 1, 1, 2, 5))):
         at = rng.randrange(len(changed) + 1)
@@ -75,7 +75,7 @@ def fuzz_messages(core: Any, rng: random.Random) -> str:
 
 
 def fuzz_blocks(core: Any, rng: random.Random) -> str:
-    """A block for a log that holds the beginning of it, or something else."""
+    """Pass a block to a log that holds the block's first entries, or different ones."""
     source = a_log(core, rng)
     log = core.Log(source.base_index, source.base_term, source.base_checksum)
     shared = rng.randint(source.base_index, source.last_index)
@@ -117,7 +117,7 @@ def taken_as_a_follower(log: Any, block: bytes, previous: int) -> None:
 
 
 def whole_of(log: Any) -> list[Any]:
-    """All that a log holds, read in every way."""
+    """Return a log's whole content, and check that its accessors agree."""
     lo, hi = log.base_index + 1, log.last_index + 1
     block = log.slice(lo, hi)
     if log.bytes_between(lo, hi) != len(block):
@@ -176,9 +176,9 @@ def fuzz_frames(core: Any, rng: random.Random) -> str:
 
 
 def run(core: Any, seed: int, count: int) -> Counter[str]:
-    """Try so many cases of each kind.
+    """Run `count` cases of each kind.
 
-    Returns: how often each end came.
+    Returns: how often each outcome occurred.
     """
     ends: Counter[str] = Counter()
     for number in range(count):

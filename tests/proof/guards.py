@@ -9,13 +9,13 @@ compares only a part of a tuple, or drops a statement such as a call or the assi
 functions that have only moved are left alone.  Mutants exist only in functions of `.py` files, on the Python core, and
 not in programs that a test starts.
 
-First a *survey*, in at most half of the time left, runs the default tests to learn which reach which mutant.  Then
-each mutant gets its tests in a forked process, the quickest first, in rounds of growing length, until one fails.
+First, a *survey* runs the default tests to learn which of them reach each mutant.  It takes at most half of the time
+left.  Then each mutant's tests run in a forked process, quickest first, in rounds of growing length, until one fails.
 
-Repeat the command to go on where the time ran out, or to try new tests on the survivors.  A mutant stays killed until
+Repeat the command to resume after the time ran out, or to try new tests on the survivors.  A mutant stays killed until
 its function changes, or the file `--record` is deleted.
 
-A survivor needs a test unless it is equivalent, which only a reader can tell: so survivors do not fail the run.
+A survivor needs a test unless it is an equivalent mutant.  Only a person can tell, so survivors do not fail the run.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ import pytest
 from guard_mutants import Switches, changed_lines, digest, git
 
 SELECTION = ["-m", "not (slow or server or process)", "-k", "not cython"]
-MOST_BYTES = 4 << 30  # Of memory, and of a file: a mutant may lack the bound that a test probes.
+MOST_BYTES = 4 << 30  # Limits memory and file size: a mutant may lack the bound that a test probes.
 FIRST_ROUND_S = 0.125  # For the tests of one mutant.
 
 

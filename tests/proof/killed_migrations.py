@@ -71,7 +71,7 @@ class Rollout(Deployment):
         self.calls = []
         self.seen = []
         self.acts = Counter()
-        self.isolated = None  # It still hears clients.
+        self.isolated = None  # A node that is cut off from its peers, but not from clients.
         self.hub.drop = self.drops
 
     def drops(self, source, target, _):
@@ -105,7 +105,7 @@ class Rollout(Deployment):
             return opened["alice"].statement()
 
     def observe(self, id):
-        """Note what a node shows without a quorum's help."""
+        """Record the state that a node exposes without a quorum, through a stale read and a stale backup."""
         with suppress(RaftplugError):
             self.seen.append(self.nodes[id].read(self.request("statement"), consistency="stale", timeout=0.2))
         stream = io.BytesIO()
@@ -118,7 +118,7 @@ class Rollout(Deployment):
         self.acts["backup"] += 1
 
     def lose_a_seal(self, id):
-        """Cut the leader off once it has saved a state whose seal has not left."""
+        """Isolate the leader once it has saved a state whose seal it has not sent yet."""
         driver = self.nodes[id]._runtime.loop.drivers["a"]
 
         def drops(*frame):
@@ -184,7 +184,7 @@ class Rollout(Deployment):
         self.stop()
         saved = self.root / "past.backup"
         words = [self.root / "first.backup", "--archive", self.root / "archive", "--save", saved, "--machine"]
-        # The errors ask for each author in turn.  New code may have led briefly, and refused calls, at each restart.
+        # The errors ask for each code version in turn.  New code may have led briefly, refusing calls, at each restart.
         for release, env in [("New", ACCEPT), *[("Old", None), ("New", None)] * len(IDS)]:
             result = restore(self, "past", *words, f"{__name__}:{self.name(release)}", env=env)
             if result.exit_code == 0:

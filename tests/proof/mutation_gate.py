@@ -7,21 +7,21 @@
     python tests/proof/mutation_gate.py --results gate.jsonl        # an interrupted run goes on where it was
     python tests/proof/mutation_gate.py --remember                  # saves the seeds that killed
 
-`mutants/` holds the bugs.  Each runs on the Python core, unless it names the other one, from a copied tree that is
-first on the path (the child says where its modules came from, and that is checked).  First come seeds with only the
-faults that the bug is about, if it names some; then its tests, if it names some, else seeds that choose their own
-faults.  Before all these comes the seed that `mutants/seeds.json` remembers, which spares most of the search.  If it no
-longer kills, because the simulator or the protocol has changed, the search goes on as without it.
+The bugs are in `mutants/`.  Each runs on the Python core, unless it names the compiled one, from a copied tree that is
+first on the import path (the child reports where its modules came from, and that is checked).  The seed saved in
+`mutants/seeds.json` runs first, which spares most of the search.  If it no longer kills the mutant, because the
+simulator or the protocol has changed, the search continues with seeds that have only the mutant's `faults`, if any.
+Last come the mutant's `tests` or, if it has none, seeds with random faults.
 
 The mutants of the compiled core share one unoptimized build, in which the variable MUTANT switches one on.
 
 Killed means that a named invariant or the liveness phase of the simulator failed, with a seed that finds nothing on the
 tree without the bug; or that a named test failed by an assertion, by `pytest.fail` or by an error of `raftplug.errors`,
 and passes on the tree without the bug.  An import error, a crash of the harness or a time-out is an error, and no kill.
-The whole gate begins with the unmutated source and two changes that change nothing, which must survive.
+The whole gate starts with the unmutated source and two equivalent mutants, all of which must survive.
 
-`--results FILE` appends each result to FILE, as one line of JSON, and does not run again what FILE lists as killed.  It
-knows bugs by their names: after a change to the sources or to a bug, begin a new file.
+`--results FILE` appends each result to FILE, as one line of JSON, and skips the mutants that FILE lists as killed.  It
+identifies mutants by name, so start a new file after changing the sources or a mutant.
 """
 
 from __future__ import annotations
@@ -57,8 +57,8 @@ from mutants.mutant import Mutant
 ROOT = Path(__file__).parents[2]
 SOURCE = ROOT / "src"
 SEEDS = 500
-FAULT_SEEDS = 100  # Of those with only the faults that a mutant names.
-CPU_S = 900  # Of one child.  Not by the clock: at a low priority it may get a tenth of a core.
+FAULT_SEEDS = 100  # The number of seeds with only the faults that a mutant names.
+CPU_S = 900  # CPU time limit of a child.  Not wall time: at a low priority, it may get a tenth of a core.
 PATIENCE_S = 10 * CPU_S
 COMPILED = [mutant for mutant in MUTANTS if mutant.is_compiled]
 REMEMBERED = ROOT / "tests/proof/mutants/seeds.json"  # By the bug's name: its seed, and the faults of that seed.
@@ -132,7 +132,7 @@ def run(mutant: Mutant, seeds: int = SEEDS) -> dict[str, Any]:
 
     Args:
         mutant: the bug.
-        seeds: how many seeds it may take that choose their own faults.
+        seeds: the maximum number of seeds with random faults.
 
     Returns:
         {"name", "outcome": killed | survived | error, "by": simulator | tests | None, "seeds", "why", "took_s"},
@@ -160,7 +160,7 @@ def run(mutant: Mutant, seeds: int = SEEDS) -> dict[str, Any]:
 
 
 class _Failed(Exception):
-    """Says nothing about the bug: the harness did not come to an end."""
+    """The harness did not finish, so the result says nothing about the mutant."""
 
 
 class _Tree(NamedTuple):
@@ -258,7 +258,7 @@ def _run_tests(tree: _Tree, tests: tuple[str, ...], core: str, result: dict[str,
 
 @cache
 def _must_pass(tests: tuple[str, ...], core: str) -> None:
-    """Each of these runs and passes without a bug; raises _Failed."""
+    """Raise `_Failed` unless each of these tests runs and passes on the unmutated source."""
     with _planted(None, core) as tree:
         found = _child(tree, TESTS_CHILD, list(tests), core)
     if found["failed"] or found["errors"]:
@@ -269,7 +269,7 @@ def _must_pass(tests: tuple[str, ...], core: str) -> None:
 
 
 def _child(tree: _Tree, program: str, arguments: list[str], core: str = "python") -> dict[str, Any]:
-    """What a program printed that ran over a tree; raises _Failed."""
+    """Run a program against a source tree, and return the JSON that it printed.  Raises `_Failed`."""
     environment = {**os.environ, "PYTHONPATH": str(tree.path), "RAFTPLUG_CORE": core, "PYTHONHASHSEED": "0"}
     environment["MUTANT"] = str(tree.number)
     limit = f"import resource; resource.setrlimit(resource.RLIMIT_CPU, ({CPU_S}, {CPU_S + 1}))"
@@ -307,7 +307,7 @@ def _remember(results: Sequence[dict[str, Any]]) -> None:
 def gate(
     mutants: Sequence[Mutant], seeds: int, jobs: int, file: Path | None = None, *, remember: bool = False
 ) -> dict[str, Any]:
-    """Run mutants, and with all of them the equivalent ones; what `file` says to be as it should is not run again.
+    """Run mutants, plus the equivalent ones if all are selected.  Skip those with the expected result in `file`.
 
     Returns:
         The report of `--json`.

@@ -18,11 +18,11 @@ from raftplug._base.constants import LIMIT
 
 
 class Odd(Exception):
-    """What an odd object raises when it is looked at."""
+    """The exception that an odd object raises when it is inspected."""
 
 
 class Raises:
-    """An object that refuses every look at it."""
+    """An object that raises whenever it is converted, compared, called or otherwise inspected."""
 
     def _raise(self, *_: Any) -> Any:
         raise Odd("do not look")
@@ -35,7 +35,7 @@ class Raises:
 
 
 class RaisingInt(int):
-    """An int whose every conversion raises; its digits are 1."""
+    """An int with the value 1, whose every conversion raises."""
 
     def _raise(self, *_: Any) -> Any:
         raise Odd("do not look")
@@ -48,7 +48,7 @@ class RaisingInt(int):
 
 
 class Index:
-    """No int, but it converts to one."""
+    """An object that is not an int, but converts to one."""
 
     def __index__(self) -> int:
         return 1
@@ -80,7 +80,7 @@ class Meddler:
 
 
 class MeddlingInt(int):
-    """An int, 1, that changes the subject of the call each time that it is looked at."""
+    """An int with the value 1, which changes the subject of the call whenever it is inspected."""
 
     def _one(self, *_: Any) -> Any:
         Meddler.meddle()

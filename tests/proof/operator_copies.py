@@ -40,12 +40,12 @@ class Site:
     kind: str
     directories: dict[str, str]
     name: str | None
-    skew: int = 0  # Of its hosts' clocks, seconds.
+    skew: int = 0  # The offset of its hosts' clocks, in seconds.
     nodes: dict = field(default_factory=dict)
     refusals: dict = field(default_factory=dict)
     written: list[int] = field(default_factory=list)
     is_barred: bool = False  # All of its nodes were refused under the original's prefix.
-    has_taken_writes: bool = False  # There, while the original was down.
+    has_taken_writes: bool = False  # Under the original's prefix, while the original was down.
 
     def running(self):
         return [node for node in self.nodes.values() if node.failure is None]
@@ -164,7 +164,7 @@ class Drills:
             )
 
     def must_give_way(self, site):
-        """Start a site beside the one that serves, again and again."""
+        """Start a site repeatedly alongside the serving one, and check that it stops each time."""
         for _ in range(self.random.choice((1, 2, 3))):
             self.start(site)
             assert not self.write(site), (
@@ -280,7 +280,7 @@ class Drills:
         old = self.original
         self.stop(old, kill=(is_killed := self.maybe("kill")))
         self.d.sleep(self.random.choice((0.05, 4)))
-        skew = self.skew(may_be_behind=not is_killed)  # To that host, the last records would be of later work.
+        skew = self.skew(may_be_behind=not is_killed)  # A slow clock would take the last records for later work.
         if len(old.directories) > 1 and self.maybe("recover"):
             id = self.random.choice(list(old.directories))
             new = Site("recovered", {id: old.directories.pop(id)}, old.name, skew)

@@ -24,7 +24,7 @@ class Side:
     hosts: list[Host] = field(default_factory=list)
     inherited: set[int] = field(default_factory=set)  # The acknowledged writes that a copy was made with.
     written: set[int] = field(default_factory=set)  # Those that its own nodes have acknowledged.
-    written_elsewhere: set[int] = field(default_factory=set)  # Those of them under another prefix, URL or name.
+    written_elsewhere: set[int] = field(default_factory=set)  # The subset written under another prefix, URL or name.
     past_refusals: list[str] = field(default_factory=list)
 
     def running(self) -> list[Host]:
@@ -54,7 +54,7 @@ class Host:
         return self.node is not None and self.node.failure is None
 
     def refusal(self) -> BaseException | None:
-        """The error with which the node has exited.  After one that may pass, `raftplug node` keeps trying."""
+        """Return the error that ended the node.  Transient errors do not count, since `raftplug node` retries."""
         error = self.start_error if self.node is None else self.node.failure
         return None if isinstance(error, TransportError) and error.may_pass else error
 

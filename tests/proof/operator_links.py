@@ -38,7 +38,7 @@ EPISODES = 2
 SOON_S = 45
 """How long after the last act the cluster may take to serve on all of its nodes."""
 RENEWAL_S = 3.2
-"""After so long, each running node has renewed its record."""
+"""After this time, each running node has renewed its record."""
 
 # The remedies that refusals print.
 TAKE_OVER = "If this is the cluster that must serve here, start its nodes once with take_over=True"
@@ -55,7 +55,7 @@ class Episodes:
         self.random = random.Random(seed)
         self.site = Site(deployment, self.random.choice(("prod", "prod", None)))
         self.serving = Side("original", IDS)
-        self.retired: list[Host] = []  # Those of the last side that gave way.
+        self.retired: list[Host] = []  # The hosts of the last side that yielded.
         self.acts = [f"name={self.site.name}"]
         self.verdicts: Counter[str] = Counter()
 
@@ -412,7 +412,7 @@ class Episodes:
         return any(each.is_announced() for host in side.running() for each in host.link.connections)
 
     def let_them_meet(self, one, other):
-        """Wait until one of two sides has given way, and long enough for the other one to do the same."""
+        """Wait until one of two sides has stopped, and then long enough to notice if the other one stops too."""
         end = self.d.clock.monotonic() + 2 * NOTICE_S
         while one.running() and other.running():
             assert self.d.clock.monotonic() < end, (

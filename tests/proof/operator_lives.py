@@ -38,7 +38,7 @@ THEMES = {
 
 
 class Life:
-    """One cluster from its founding.  Each act begins and ends with all members serving."""
+    """One cluster, from its bootstrap on.  Each act begins and ends with all members serving."""
 
     def __init__(self, deployment: Deployment, seed: int, theme: str) -> None:
         self.d, self.random, self.theme = deployment, random.Random(seed), theme
@@ -101,7 +101,7 @@ class Life:
                 self.refusals[id] = error
 
     def start_again(self):
-        """As `raftplug node` does after an error that may pass."""
+        """Retry the starts that failed with a transient error, as `raftplug node` does."""
         self.start(*[id for id, error in self.refusals.items() if getattr(error, "may_pass", False)])
 
     def down(self, ids, kills=0.0):
@@ -268,12 +268,12 @@ class Life:
         self.outlast(kept, doubtful)
 
     def outlast(self, kept, doubtful):
-        """The nodes with the data serve, also if the `doubtful` ones have founded a cluster meanwhile."""
+        """Check that the nodes with the data serve, even if the `doubtful` ones have bootstrapped a new cluster."""
         self.d.sleep(NOTICE_S if doubtful else 0)
         self.check_running(kept)
         self.settle(kept)
         for id in doubtful:
-            if self.failure(id):  # It has founded a cluster, and given way.
+            if self.failure(id):  # It bootstrapped a second cluster, and then yielded.
                 self.verdicts["a second founding gave way"] += 1
                 self.wipe(id)
                 self.start(id)

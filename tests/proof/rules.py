@@ -1,4 +1,4 @@
-"""A few replicas' rules on a fake clock, message by message: what the tests of the rules tell their stories with."""
+"""A harness for the `Raft` class: a few replicas on a fake clock, whose messages a test delivers one by one."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ ELECTION = 500_000
 
 
 class Snapshot(NamedTuple):
-    """The snapshot that a SNAPSHOT message offers: in these tests it brings the content along."""
+    """The snapshot that a SNAPSHOT message offers.  In these tests, the message itself carries the content."""
 
     index: int
     term: int
@@ -26,9 +26,9 @@ class Snapshot(NamedTuple):
 
 
 def step(raft: Any, message: Any, source: Any, configuration: Any = None) -> None:
-    """Hand a message to the rules, as a driver does that has the content of each snapshot at once."""
+    """Deliver a message to a `Raft` object, like a driver that downloads snapshots instantly."""
     if message.kind == SNAPSHOT and message.term < raft.term + TERMS_AHEAD:
-        if message.term > raft.term:  # The rules know the term before the content is here.
+        if message.term > raft.term:  # `Raft` learns the term before the download completes.
             raft.step(type(message)(VOTE_RESPONSE, message.term), source)
         snapshot = Snapshot(message.index, message.log_term, message.hint, message.data)
         if raft.install(snapshot, configuration or raft.configuration, message, source):
@@ -37,7 +37,7 @@ def step(raft: Any, message: Any, source: Any, configuration: Any = None) -> Non
 
 
 class Disk:
-    """What is durable of one replica."""
+    """The durable state of one replica.  `terms` has the term of each initial log entry."""
 
     def __init__(self, core: Any, terms: Iterable[int] = (), term: int | None = None, vote: Any = None) -> None:
         self.log = core.Log()
@@ -57,7 +57,13 @@ class Disk:
 
 
 class Net:
-    """Replicas 1 to n.  `sent` holds what left and was not delivered: (source, target, message)."""
+    """Replicas 1 to n.
+
+    Attributes:
+        sent: the messages in flight, as (source, target, message).
+        cut: the replicas whose incoming and outgoing messages are lost.
+        slow: the replicas whose disk writes complete only when the test calls `sync`.
+    """
 
     def __init__(
         self, core: Any, size: int, logs: dict[int, Disk] | None = None, configuration: Any = None, **limits: int
@@ -79,7 +85,7 @@ class Net:
             self.boot(id)
 
     def boot(self, id: int) -> Any:
-        """Start a replica from what its disk holds; what was under way is lost."""
+        """Start or restart a replica from its disk.  A write in progress is lost."""
         disk = self.disks[id]
         log = self.core.Log(disk.log.base_index, disk.log.base_term, disk.log.base_checksum)
         if disk.log.last_index > disk.log.base_index:
@@ -106,13 +112,13 @@ class Net:
         return self.core.Message(kind, term, **fields)
 
     def step(self, id: int, source: int, message: Any) -> list[Any]:
-        """Hand one message to a replica; return what it sends at once or, on a fast disk, after its write."""
+        """Deliver one message, and return what the replica sends immediately or, on a fast disk, after its write."""
         self.rafts[id].set_time(self.now)
         step(self.rafts[id], message, source)
         return self.pump(id)
 
     def pump(self, id: int) -> list[Any]:
-        """Take what is ready until nothing is; a slow disk keeps its write under way."""
+        """Process `Raft.ready` until it has no more writes.  On a slow disk, the write stays in progress."""
         raft, sent = self.rafts[id], []
         while True:
             ready = raft.ready()
@@ -127,13 +133,13 @@ class Net:
         return sent
 
     def sync(self, id: int, pump: bool = True) -> list[Any]:
-        """Let the write that is under way become durable."""
+        """Complete the disk write in progress."""
         self.disks[id].write(self.writing.pop(id))
         self.rafts[id].persisted()
         return self.pump(id) if pump else []
 
     def deliver(self, wanted: Callable[[int, int, Any], bool] = lambda source, target, message: True) -> None:
-        """Deliver what was sent, and what that causes, until nothing wanted is left; what is cut off is lost."""
+        """Deliver all `wanted` messages, including those that this causes.  Messages of `cut` replicas are lost."""
         while True:
             index = next((i for i, each in enumerate(self.sent) if wanted(*each)), None)
             if index is None:
@@ -169,7 +175,7 @@ class Net:
     def append(
         self, id: int, source: int, term: int, previous: tuple[int, int], terms: list[int], commit: int = 0
     ) -> Any:
-        """An append message whose entries continue the receiver's own log at `previous`; returns the last answer."""
+        """Deliver an append whose entries continue the receiver's log at `previous`, and return the last response."""
         log = self.core.Log(previous[0], previous[1], self.rafts[id].log.checksum_at(previous[0]))
         for each in terms:
             log.append(each, TRANSITION, b"%d/%d" % (log.last_index + 1, each))
@@ -185,10 +191,10 @@ class Net:
 
 
 def mutated(mutant: Mutant) -> SimpleNamespace:
-    """The Python core with one place of raft.py changed: to show that a test can fail.
+    """Return the Python core with a mutant planted in raft.py, to show that a test can fail.
 
     Raises:
-        LookupError: the place does not stand there exactly once.
+        LookupError: the mutant's text does not occur exactly once.
     """
     text = mutant.plant(Path(raftplug.core.raft.__file__).read_text())
     names: dict[str, Any] = {"__name__": "mutated_raft"}

@@ -1,10 +1,10 @@
-"""A seeded storm over the rules alone: loss, repeats, disorder, crashes, slow disks, cuts; checked after every event.
+"""A seeded fuzzer for `Raft` alone: loss, duplication, reordering, crashes, slow disks and partitions.
 
     python tests/proof/storm.py --seeds 1000 [--start 0] [--events 3000] [--core cython]
 
-`raftplug sim` runs whole nodes; here nothing lies between the events and the rules, so that turns, writes and
-completions come in orders that no driver would choose, and a seed takes milliseconds.  Everything is decided by the
-seed; the digest of a run is the same on both cores.
+`raftplug sim` runs whole nodes.  Here events go straight to `Raft`, and the invariants are checked after each one.  So
+loop iterations, writes and completions come in orders that no driver would choose, and a seed takes milliseconds.  The
+seed determines everything, and the digest of a run is the same on both cores.
 """
 
 from __future__ import annotations
@@ -40,15 +40,15 @@ class Violation(Exception):
 
 
 class Replica:
-    """One replica's disk, and what the checks remember of its present life."""
+    """One replica's disk, and what the checks have recorded since it last started."""
 
     def __init__(self, core: Any) -> None:
         self.disk = Disk(core)
         self.votes: dict[int, Any] = {}
         self.raft: Any = None
         self.writing: Any = None
-        self.slow = False  # Its disk takes its time.
-        self.asleep = False  # It neither hears anything nor looks at the clock, as a stopped process.
+        self.slow = False  # Its disk writes take longer.
+        self.asleep = False  # It gets no messages and no ticks, like a suspended process.
         self.term = self.commit = 0
         self.led: tuple[int, int, int] | None = None  # term, last index, its check
         self.reads: dict[int, int] = {}  # request -> what was committed when it was asked
@@ -113,7 +113,7 @@ class Storm:
     # ------------------------------------------------------------------- run
 
     def run(self, events: int) -> Storm:
-        """So many events, then a majority without faults, which must elect, commit, answer and agree."""
+        """Run this many events.  Then a majority without faults must elect a leader, commit, answer and agree."""
         deeds, weights = [deed for deed, _ in self.deeds], [weight for _, weight in self.deeds]
         try:
             for deed in self.random.choices(deeds, weights, k=events):
@@ -199,7 +199,7 @@ class Storm:
                     )
 
     def complete(self, id: int) -> None:
-        """A write that is under way becomes durable."""
+        """Complete a disk write that is in progress."""
         id = self.one_that(id, lambda replica: replica.writing is not None)
         replica = self.replicas[id]
         if replica.writing is None or (replica.slow and self.random.random() < 0.9):
@@ -229,7 +229,7 @@ class Storm:
         replica.disk.write(ready)
 
     def one_that(self, id: int, wanted: Callable[[Replica], bool]) -> int:
-        """Any replica that is wanted, else replica `id`."""
+        """Return a random replica that satisfies `wanted`, or `id` if there is none."""
         found = [each for each in self.ids if wanted(self.replicas[each])]
         return self.random.choice(found) if found else id
 
@@ -263,7 +263,7 @@ class Storm:
 
     def crash(self, id: int) -> None:
         if self.replicas[id].writing is not None and self.random.random() < 0.5:
-            self.store(id)  # It was durable, and nobody was told.
+            self.store(id)  # The write became durable, but `Raft` was not notified.
         self.boot(id)
         self.turn(id)
 
@@ -283,7 +283,7 @@ class Storm:
         self.replicas[id].slow = not self.replicas[id].slow
 
     def doze(self, id: int) -> None:
-        """A process stands still, most likely a leader, and does not know it when it goes on."""
+        """Suspend or resume a process, preferably a leader.  The process does not notice the pause."""
         id = self.one_that(id, lambda replica: replica.raft.role == LEADER or replica.asleep)
         self.replicas[id].asleep = not self.replicas[id].asleep
 
@@ -339,7 +339,7 @@ class Storm:
         self.check(id)
 
     def check_sent(self, id: int, disk: Disk, message: Any) -> None:
-        """Nothing leaves before what it promises is on the disk."""
+        """Check that no message is sent before what it promises is on disk."""
         kind = message.kind
         if kind in (PRE_VOTE, PRE_VOTE_RESPONSE):
             return
@@ -505,7 +505,7 @@ class Storm:
         )
 
     def check_limbo(self, chosen: list[int]) -> None:
-        """What a living replica took is answered: reads by an index or a failure, proposals by the log or a drop."""
+        """Check that no request is left hanging: reads get an index or fail, and proposals stay or are dropped."""
         for id in chosen:
             replica, log = self.replicas[id], self.replicas[id].raft.log
             if replica.reads:

@@ -1,4 +1,4 @@
-"""Simulated deployments: reproducible, quiet about unchanged behavior, and able to find a contradicted answer."""
+"""Tests for `raftplug sim --deployments`: it is reproducible, raises no false alarms, and detects wrong responses."""
 
 from __future__ import annotations
 
@@ -25,7 +25,9 @@ ROWS = [[7, "[100]", 11], [8, "[1, 2, 3]", 22]]
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("seed", range(2))  # `.ci/long` runs new ones.
 @pytest.mark.parametrize("scenario", SCENARIOS)
-def test_answers_hold_and_the_group_heals_or_names_its_code(scenario: str, seed: int) -> None:
+def test_simulated_deployment_acknowledges_calls_under_faults_and_violates_no_invariant(
+    scenario: str, seed: int
+) -> None:
     report = Deployment(seed, scenario=scenario).run()
     assert report.violation is None, (
         f"{report.violation}; raftplug sim --deployments --scenario {scenario} --seed {seed}"
@@ -36,14 +38,16 @@ def test_answers_hold_and_the_group_heals_or_names_its_code(scenario: str, seed:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(1, 6))
-def test_a_seed_has_the_same_trace_on_both_cores(both_cores: Any, seed: int) -> None:
+def test_deployment_seed_gives_the_same_trace_on_both_cores(both_cores: Any, seed: int) -> None:
     one, other = (Deployment(seed, core=each, keep_trace=True).run() for each in both_cores)
     assert one.trace == other.trace
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("scenario", ["edits", "twins", "refactorings", "migrations"])
-def test_generated_edits_have_the_same_trace_on_both_cores(both_cores: Any, scenario: str) -> None:
+def test_deployment_with_generated_code_changes_gives_the_same_trace_on_both_cores(
+    both_cores: Any, scenario: str
+) -> None:
     one, other = (Deployment(5, core=each, scenario=scenario, keep_trace=True).run() for each in both_cores)
     assert one.trace == other.trace
 
@@ -57,12 +61,12 @@ def test_generated_edits_have_the_same_trace_on_both_cores(both_cores: Any, scen
         (42, "reorder the parameters"),
         (130, "drop Price.cents for a property"),
         pytest.param(8, "migrate Price.tax", marks=pytest.mark.slow),
-        pytest.param(326, "drop Line.price", marks=pytest.mark.slow),  # It is a field of a named tuple.
+        pytest.param(326, "drop Line.price", marks=pytest.mark.slow),  # `price` is a named tuple field.
         pytest.param(105, "drop Pocket.coins for a method", marks=pytest.mark.slow),
         pytest.param(104, "for a method, and delete it", marks=pytest.mark.slow),  # Old callers wait for the version.
     ],
 )
-def test_a_refactored_program_answers_like_plain_python(seed: int, edit: str) -> None:
+def test_class_refactored_during_a_deployment_returns_the_same_results_as_plain_python(seed: int, edit: str) -> None:
     report = Deployment(seed, scenario="refactorings", keep_trace=True).run()
     assert report.violation is None, (
         f"{report.violation}; raftplug sim --deployments --scenario refactorings --seed {seed}"
@@ -75,14 +79,14 @@ def test_a_refactored_program_answers_like_plain_python(seed: int, edit: str) ->
     ("seed", "rollout"),
     [
         (2, "by the manual"),
-        (83, "by the manual"),  # The only member gets a call while it stops.
+        (83, "by the manual"),  # The only member gets a call during shutdown.
         (22, "with crashes"),
         (18, "after rollback"),
         (29, "after bug"),
         (13, "without member"),
     ],
 )
-def test_no_method_runs_on_the_state_of_another_version(seed: int, rollout: str) -> None:
+def test_migration_rollout_runs_no_method_on_the_state_of_another_version(seed: int, rollout: str) -> None:
     report = Deployment(seed, scenario="migrations", keep_trace=True).run()
     assert report.violation is None, (
         f"{report.violation}; raftplug sim --deployments --scenario migrations --seed {seed}"
@@ -94,7 +98,9 @@ def test_no_method_runs_on_the_state_of_another_version(seed: int, rollout: str)
     ("scenario", "finding"), [("edits", "whole states"), ("twins", "twins: "), ("twins", "early timer")]
 )
 @pytest.mark.slow
-def test_the_faults_of_loads_that_change_a_state_are_found(monkeypatch: Any, scenario: str, finding: str) -> None:
+def test_deployment_simulator_detects_the_state_loading_bugs_of_the_0_4_0_rules(
+    monkeypatch: Any, scenario: str, finding: str
+) -> None:
     monkeypatch.setattr(Upgrades, "reach_rules", lambda self: True)  # The group keeps the rules of release 0.4.0.
     if finding == "early timer":  # Other differences would come first.
         monkeypatch.setattr(twins, "require_equal", lambda *arguments: None)
@@ -114,7 +120,9 @@ def test_the_faults_of_loads_that_change_a_state_are_found(monkeypatch: Any, sce
         (Answer("a write in the past", 1, 7), "linearizability"),
     ],
 )
-def test_an_answer_outside_the_history_is_a_violation(answer: Answer, violation: str) -> None:
+def test_history_check_raises_violation_for_a_response_that_contradicts_the_final_history(
+    answer: Answer, violation: str
+) -> None:
     history = History(Run(0))
     history.add(Answer("right", 0, 8, outcome=[1, 2, 3], head=[2, 22]))
     history.add(answer)
@@ -135,7 +143,9 @@ def test_an_answer_outside_the_history_is_a_violation(answer: Answer, violation:
         ([["deposit", 5, 1], ["migrate", 0, 2], ["deposit", 5, 2]], [2, 1, 105], "contradicted"),
     ],
 )
-def test_a_deposit_on_the_wrong_side_of_migrate_is_a_violation(later_rows, answer, violation) -> None:
+def test_account_check_raises_violation_for_a_deposit_on_the_wrong_side_of_migrate(
+    later_rows, answer, violation
+) -> None:
     account = Account()
     account.answers.append((answer, 5))
     with pytest.raises(Violation, match=violation):
@@ -143,7 +153,7 @@ def test_a_deposit_on_the_wrong_side_of_migrate_is_a_violation(later_rows, answe
 
 
 @pytest.mark.slow
-def test_the_command_counts_answers_and_writes_a_trace(tmp_path: Path) -> None:
+def test_sim_deployments_command_counts_responses_and_writes_a_trace_file(tmp_path: Path) -> None:
     trace = tmp_path / "trace.txt"
     done = invoke("sim", "--deployments", "--scenario", "unedited", "--seed", "1", "--trace", str(trace), "--json")
     summary = json.loads(done.stdout)

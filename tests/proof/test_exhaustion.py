@@ -1,4 +1,4 @@
-"""A small group in every interleaving, to a small bound; and wrong rules, to see that the search would find them."""
+"""Runs exhaustion.py, the bounded model checker, on the real `Raft` class and on subclasses with planted bugs."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ pytestmark = pytest.mark.sim
 
 
 @pytest.mark.slow
-def test_no_interleaving_breaks_safety_to_a_small_bound() -> None:
-    """Checked to bound 20,000 distinct states: the first ones that follow any point of an eventful run."""
+def test_exhaustive_search_finds_no_safety_violation_in_20000_states() -> None:
+    """Check the first 20,000 distinct states reachable from any point of a scripted run with two leaders."""
     search = Exhaustion()
     search.run(20_000)
     report = search.report(1)
@@ -27,15 +27,15 @@ def test_no_interleaving_breaks_safety_to_a_small_bound() -> None:
     assert report["terms_led"] == 2 and report["committed"] >= 3
 
 
-def test_no_interleaving_of_a_first_term_breaks_safety() -> None:
-    """All the states there are of one term's elections and no-op, on quick disks and without heartbeats."""
+def test_exhaustive_search_covers_all_first_term_states_without_a_safety_violation() -> None:
+    """Check every state of one term's elections and no-op entry, with instant disk writes and no heartbeats."""
     search = Exhaustion(terms=1, entries=0, crashes=0, faults=0, beats=0, from_start=True, quick=True)
     search.run(1_000_000)
     assert search.exhausted and search.report(1)["committed"] == 1
 
 
 @pytest.mark.slow
-def test_no_interleaving_with_a_snapshot_breaks_safety_to_a_small_bound() -> None:
+def test_exhaustive_search_with_snapshots_finds_no_safety_violation_in_30000_states() -> None:
     search = Exhaustion(compactions=2, crashes=0, faults=0, quick=True)
     search.run(30_000)
     assert any(message.kind == SNAPSHOT for _, _, message in search.messages)
@@ -43,7 +43,7 @@ def test_no_interleaving_with_a_snapshot_breaks_safety_to_a_small_bound() -> Non
 
 
 @pytest.mark.slow
-def test_the_search_is_the_same_each_time() -> None:
+def test_exhaustive_search_is_deterministic() -> None:
     first, second = Exhaustion(quick=True), Exhaustion(quick=True)
     first.run(3_000)
     second.run(3_000)
@@ -120,7 +120,7 @@ class LeadsWithoutAQuorum(Raft):
     ],
 )
 @pytest.mark.slow
-def test_wrong_rules_are_found(rules: Any, bound: dict[str, Any]) -> None:
+def test_exhaustive_search_detects_a_planted_raft_bug(rules: Any, bound: dict[str, Any]) -> None:
     search = Exhaustion(rules=rules, **bound)
     with pytest.raises(Violation) as found:
         search.run(100_000)
@@ -128,7 +128,7 @@ def test_wrong_rules_are_found(rules: Any, bound: dict[str, Any]) -> None:
 
 
 @pytest.mark.slow
-def test_the_tool_tells_its_bound() -> None:
+def test_exhaustion_script_reports_its_state_bound_as_text_and_as_json() -> None:
     tool = Path(__file__).with_name("exhaustion.py")
     command = [sys.executable, str(tool), "--states", "2000"]
     text = subprocess.run(command, capture_output=True, text=True, timeout=60, check=True).stdout

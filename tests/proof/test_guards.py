@@ -1,4 +1,4 @@
-"""guards.py mutates what has changed, finds the tests for it, and goes on where it has stopped."""
+"""Tests for guards.py, which mutates changed lines, finds the tests that reach them, and resumes interrupted runs."""
 
 import runpy
 import shutil
@@ -28,10 +28,11 @@ UNRELATED = "".join(f"NAME_{number} = {number}\n" for number in range(50))
 
 @pytest.fixture
 def src(tmp_path, monkeypatch):
-    """The sources of a new repository, which is the current directory."""
+    """Create a git repository in a new current directory, and return its `src` folder."""
     if not shutil.which("git"):
         pytest.skip("git is not installed")
-    for name in git("rev-parse", "--local-env-vars").split():  # In a hook they name the project's own repository.
+    # In a git hook, these variables point to the project's repository.
+    for name in git("rev-parse", "--local-env-vars").split():
         monkeypatch.delenv(name, raising=False)
     monkeypatch.chdir(tmp_path)
     git("init", "--quiet")
@@ -44,7 +45,7 @@ def saved_tree():
     return git("write-tree").strip()
 
 
-def test_of_a_renamed_file_only_the_edited_lines_count(src):
+def test_only_the_edited_lines_of_a_renamed_file_are_mutated(src):
     (src / "old.py").write_text(BALLOT)
     before = saved_tree()
     git("mv", "src/old.py", "src/new.py")
@@ -54,7 +55,7 @@ def test_of_a_renamed_file_only_the_edited_lines_count(src):
     assert str(mutant) == "src/new.py:10 cast: `self.votes += 2` is dropped"
 
 
-def test_a_function_that_moves_to_another_file_counts_only_if_it_is_edited(src):
+def test_function_moved_to_another_file_is_mutated_only_if_it_was_edited(src):
     (src / "old.py").write_text(UNRELATED + BALLOT)
     before = saved_tree()
     (src / "old.py").write_text(UNRELATED)
@@ -66,7 +67,7 @@ def test_a_function_that_moves_to_another_file_counts_only_if_it_is_edited(src):
     ("expression", "values"),
     [("min(1, 2)", [1, 2]), ("0 and 1 / 2", [0.5, 0]), ("1 if [] else 2", [2, 1]), ("(1, 9) < (2, 5)", [1, 0, 1])],
 )
-def test_a_mutant_is_reached_only_where_it_makes_a_difference(tmp_path, expression, values):
+def test_mutant_counts_as_reached_only_if_it_would_change_the_value(tmp_path, expression, values):
     file = tmp_path / "rule.py"
     file.write_text(f"@staticmethod\ndef decide():\n    return {expression}\n")
     right = runpy.run_path(file)["decide"]()
@@ -82,7 +83,7 @@ def test_a_mutant_is_reached_only_where_it_makes_a_difference(tmp_path, expressi
 
 @pytest.mark.slow
 @pytest.mark.process
-def test_a_search_says_what_is_left_and_resumes_with_new_tests(src, monkeypatch):
+def test_guards_script_reports_remaining_mutants_and_resumes_with_new_tests(src, monkeypatch):
     def search(*options):
         command = [sys.executable, Path(__file__).with_name("guards.py"), before, *options]
         return subprocess.check_output(command, text=True)

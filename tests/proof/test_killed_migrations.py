@@ -1,4 +1,7 @@
-"""Some seeds of the search that kills voters during a migration, and its tools on a migration that was wrong."""
+"""Runs some seeds of killed_migrations.py, and tests `restore --archive` and `rehearse` with a wrong `migrate`.
+
+The `rollout` fixture is a cluster that runs the old code and has one deposit, with a backup in "first.backup".
+"""
 
 import json
 
@@ -13,8 +16,8 @@ pytestmark = pytest.mark.sim
 
 
 @pytest.mark.slow_cases
-@pytest.mark.parametrize("seed", [*range(8), 68])  # In the last, a killed node leaves a download behind.
-def test_a_rollout_with_kills_needs_no_old_code_and_shows_no_state_whose_seal_was_lost(tmp_path, seed):
+@pytest.mark.parametrize("seed", [*range(8), 68])  # In seed 68, a killed node leaves a download behind.
+def test_migration_rollout_with_kills_needs_no_old_code_and_never_exposes_refused_writes(tmp_path, seed):
     assert search(seed, tmp_path)["restore"] == 1
 
 
@@ -44,7 +47,7 @@ def rollout(tmp_path, request):
         yield rollout
 
 
-def test_a_replay_corrects_a_wrong_migrate_once_the_old_code_has_reached_it(rollout, tmp_path):
+def test_archive_replay_corrects_a_wrong_migrate_after_the_old_code_has_replayed_up_to_it(rollout, tmp_path):
     def replay(release, env):
         words = [tmp_path / "first.backup", "--archive", tmp_path / "archive", "--save", tmp_path / "right.backup"]
         return restore(rollout, "past", *words, "--machine", f"{Euros.__module__}:{rollout.name(release)}", env=env)
@@ -60,7 +63,7 @@ def test_a_replay_corrects_a_wrong_migrate_once_the_old_code_has_reached_it(roll
     assert rollout.statement_in(tmp_path / "right.backup") == [3, [0, 1, 2]]
 
 
-def test_a_replay_with_the_old_code_alone_leaves_out_the_migration_and_multiplies_nothing(rollout, tmp_path):
+def test_archive_replay_with_only_the_old_code_skips_the_migration_and_warns(rollout, tmp_path):
     rollout.roll(groups={"a": (lambda: KeyedWallet) if rollout.is_keyed else Wallet})
     rollout.deposit().result()
     rollout.stop()
@@ -70,7 +73,7 @@ def test_a_replay_with_the_old_code_alone_leaves_out_the_migration_and_multiplie
     assert rollout.statement_in(tmp_path / "old.backup") == [2, [0, 1]]
 
 
-def test_a_rehearsal_names_renamed_parameters_and_the_missing_declaration(rollout, tmp_path):
+def test_rehearse_reports_renamed_parameters_and_suggests_serves_versions(rollout, tmp_path):
     words = ["rehearse", str(tmp_path / "first.backup"), "--machine"]
     done = invoke(*words, f"{__name__}:{rollout.name('Wallet')}")
     assert "deposit(number) -> deposit(receipt)" in done.stdout

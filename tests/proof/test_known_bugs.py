@@ -1,6 +1,7 @@
-"""Bugs that shipped in real Raft systems, each as the property that holds here.
+"""Regression tests for bugs that shipped in other Raft implementations, or that the simulator found in this one.
 
-The numbers and the places where a bug was reported stand in each docstring.
+A docstring starts with the bug's number, which related tests share, and says where the bug was reported.
+`Net` and `Disk` are described in rules.py.
 """
 
 from __future__ import annotations
@@ -64,14 +65,14 @@ def test_an_entry_of_an_older_term_is_not_committed_by_counting_replicas(core: A
     assert leader.commit == 3
 
 
-def test_a_follower_commits_nothing_that_its_leader_has_not_verified(core: Any) -> None:
-    """2: atomix/copycat#265, scylladb#9965.  An old leader's own tail must not commit by a newer one's commit index."""
+def test_follower_does_not_commit_past_the_entries_that_match_its_leader(core: Any) -> None:
+    """2: atomix/copycat#265, scylladb#9965.  A new leader's commit index must not commit an old leader's entries."""
     net = Net(core, 3, {1: Disk(core, [1] * 10)})
     net.append(1, source=2, term=2, previous=(9, 1), terms=[], commit=11)
     assert net.rafts[1].commit == 9
 
 
-def test_an_acknowledgement_claims_only_what_the_leader_has_verified(core: Any) -> None:
+def test_append_response_acknowledges_only_entries_known_to_match_the_leader(core: Any) -> None:
     """3: microsoft/CCF#6016.  Entries past the verified one may be another leader's."""
     net = Net(core, 3, {1: Disk(core, [1, 1, 1])})
     answer = net.append(1, source=2, term=2, previous=(1, 1), terms=[])
@@ -112,14 +113,14 @@ def test_a_snapshot_replaces_a_log_that_conflicts_with_it(core: Any) -> None:
 
 
 def test_a_snapshot_that_the_log_already_holds_keeps_the_entries_after_it(core: Any) -> None:
-    """6, its other half (Ongaro 2014, figure 5.3, step 6)."""
+    """6, the opposite case (Ongaro 2014, figure 5.3, step 6)."""
     net = Net(core, 3, {1: Disk(core, [1] * 10)})
     net.step(1, 2, net.message(SNAPSHOT, 2, index=5, log_term=1, hint=77, data=b"state"))
     assert net.rafts[1].log.last_index == 10 and net.rafts[1].commit == 5
 
 
-def test_an_older_snapshot_changes_nothing(core: Any) -> None:
-    """7: hashicorp/raft#248, openraft eed681d5.  Neither a late one of the leader's nor one of our own, overtaken."""
+def test_snapshot_older_than_the_installed_snapshot_is_ignored(core: Any) -> None:
+    """7: hashicorp/raft#248, openraft eed681d5.  Covers a late snapshot from the leader, and an outdated local one."""
     net = Net(core, 3)
     net.append(1, source=2, term=1, previous=(0, 0), terms=[1] * 4, commit=4)
     net.step(1, 2, net.message(SNAPSHOT, 1, index=10, log_term=1, hint=77, data=b"new"))
@@ -147,8 +148,8 @@ def test_a_vote_of_an_older_term_is_not_counted(core: Any) -> None:
     assert net.rafts[1].role == LEADER
 
 
-def test_a_vote_that_is_delivered_twice_is_one_vote(core: Any) -> None:
-    """9: PySyncObj, whose candidates count answers."""
+def test_duplicated_vote_response_is_counted_once(core: Any) -> None:
+    """9: PySyncObj, whose candidates count responses instead of voters."""
     net = Net(core, 5)
     net.campaign(1)
     for _ in range(3):
@@ -163,7 +164,7 @@ def test_a_vote_that_is_delivered_twice_is_one_vote(core: Any) -> None:
     assert net.rafts[1].role == LEADER
 
 
-def test_a_vote_is_never_taken_back_within_its_term(core: Any) -> None:
+def test_candidate_that_steps_down_within_its_term_keeps_its_vote(core: Any) -> None:
     """10: ktoso/akka-raft#56.  A candidate that steps down to a leader of its own term has still voted."""
     net = Net(core, 4)
     net.campaign(1)
@@ -179,11 +180,11 @@ def test_a_vote_is_never_taken_back_within_its_term(core: Any) -> None:
     assert net.rafts[1].vote == 1
 
 
-def test_a_vote_survives_a_restart_and_leaves_only_when_it_will(core: Any) -> None:
+def test_vote_is_sent_only_once_durable_and_survives_a_restart(core: Any) -> None:
     """11: PySyncObj#84, tikv#8381."""
     net = Net(core, 3)
     net.slow = {1}
-    assert net.step(1, 2, net.message(VOTE, 5)) == []  # Granted, and not on disk: nobody hears of it.
+    assert net.step(1, 2, net.message(VOTE, 5)) == []  # Granted, but not on disk yet, so nothing is sent.
     net.boot(1)
     assert net.rafts[1].term == 0
     assert net.step(1, 3, net.message(VOTE, 5)) == []
@@ -194,8 +195,8 @@ def test_a_vote_survives_a_restart_and_leaves_only_when_it_will(core: Any) -> No
     assert [answer.flag for answer in net.step(1, 2, net.message(VOTE, 5))] == [False]
 
 
-def test_a_term_is_never_behind_the_log_after_a_restart(core: Any) -> None:
-    """11: PySyncObj#202.  A term that starts at 0 again over a log of term 5 lets a laggard erase what commits."""
+def test_restart_with_a_term_below_the_last_log_term_raises_invariant_violated(core: Any) -> None:
+    """11: PySyncObj#202.  If the term restarts at 0 over a log of term 5, a lagging node can erase commits."""
     with pytest.raises(InvariantViolated, match="behind the log"):
         Net(core, 3, {1: Disk(core, [1, 5], term=0)})
 
@@ -210,18 +211,18 @@ def test_a_term_is_never_behind_the_log_after_a_restart(core: Any) -> None:
         ([1] * 5, (4, 1), False),
     ],
 )
-def test_logs_are_compared_by_last_term_and_then_by_length(
+def test_voter_compares_logs_by_last_term_and_then_by_length(
     core: Any, own: list[int], theirs: tuple[int, int], granted: bool
 ) -> None:
-    """12: openraft a48a3282; little-raft asks for both at once (Ongaro 2014 §3.6.1)."""
+    """12: openraft a48a3282; little-raft requires both the term and the length (Ongaro 2014 §3.6.1)."""
     net = Net(core, 3, {1: Disk(core, own)})
     fields = {"index": theirs[0], "log_term": theirs[1]}
     assert net.step(1, 2, net.message(PRE_VOTE, 9, **fields))[-1].flag == granted
     assert net.step(1, 2, net.message(VOTE, 9, **fields))[-1].flag == granted
 
 
-def test_a_vote_is_decided_on_the_log_as_it_is_now(core: Any) -> None:
-    """13: sofa-jraft#882 (braft).  An entry that arrived just before counts, also while it is not on the disk."""
+def test_vote_decision_counts_log_entries_that_are_not_yet_durable(core: Any) -> None:
+    """13: sofa-jraft#882 (braft).  An entry that has just arrived counts, even before it is on disk."""
     net = Net(core, 3, {1: Disk(core, [1])})
     net.slow = {1}
     net.append(1, source=2, term=1, previous=(1, 1), terms=[1])
@@ -233,8 +234,8 @@ def test_a_vote_is_decided_on_the_log_as_it_is_now(core: Any) -> None:
     assert net.disks[1].log.last_index == 2 and net.disks[1].vote is None
 
 
-def test_no_change_of_members_before_the_leaders_own_no_op_is_committed(core: Any) -> None:
-    """14: copycat#23, baidu/braft#182, openraft#2051.  And one change at a time."""
+def test_membership_change_is_refused_until_the_no_op_and_any_earlier_change_commit(core: Any) -> None:
+    """14: copycat#23, baidu/braft#182, openraft#2051."""
     net = Net(core, 3)
     leader = net.elect(1)
     net.cut |= {2, 3}
@@ -253,8 +254,8 @@ def test_no_change_of_members_before_the_leaders_own_no_op_is_committed(core: An
         leader.change(core.Configuration((2, 3)))
 
 
-def test_a_configuration_counts_from_its_append_on(core: Any) -> None:
-    """15: etcd#11284, #7280, #5004.  Committed or not, and no longer than its entry is there."""
+def test_configuration_takes_effect_when_appended_and_is_reverted_when_truncated(core: Any) -> None:
+    """15: etcd#11284, #7280, #5004.  A configuration applies while its entry is in the log, committed or not."""
     net = Net(core, 3)
     leader = net.elect(1)
     leader.change(core.Configuration((1, 2)))
@@ -264,7 +265,7 @@ def test_a_configuration_counts_from_its_append_on(core: Any) -> None:
     assert follower.commit < follower.configuration_index
     assert (follower.configuration.voters, follower.configuration.outgoing) == ((1, 2), (1, 2, 3))
     joint = follower.configuration_index
-    # Another leader's entry takes its place: the configuration before it holds again.
+    # Another leader's entry replaces the configuration entry, so the previous configuration applies again.
     net.now += 2 * ELECTION
     message = net.message(APPEND, 7, index=joint - 1, log_term=1, commit=joint - 1)
     log = core.Log(joint - 1, 1, follower.log.checksum_at(joint - 1))
@@ -274,13 +275,13 @@ def test_a_configuration_counts_from_its_append_on(core: Any) -> None:
     assert (follower.configuration.voters, follower.configuration.outgoing) == ((1, 2, 3), ())
 
 
-def test_a_leader_that_removes_itself_counts_for_nothing_and_leaves_when_that_is_committed(core: Any) -> None:
+def test_leader_that_removes_itself_steps_down_once_the_remaining_voter_commits_the_change(core: Any) -> None:
     """16: hashicorp/raft#81, etcd#11038, #10563 (two nodes), camunda#57390."""
     net = Net(core, 2)
     leader = net.elect(1)
     leader.change(core.Configuration((2,)))
     net.pump(1)
-    assert leader.commit < leader.configuration_index  # Its own disk alone commits nothing.
+    assert leader.commit < leader.configuration_index  # The leader's disk alone commits nothing.
     net.deliver()
     assert leader.role == FOLLOWER and leader.removed
     assert net.rafts[2].configuration.voters == (2,)
@@ -291,15 +292,15 @@ def test_a_leader_that_removes_itself_counts_for_nothing_and_leaves_when_that_is
     assert net.rafts[2].commit == net.rafts[2].log.last_index
 
 
-def test_a_member_votes_although_it_does_not_know_yet_that_it_may(core: Any) -> None:
-    """17: tikv/raft-rs#57.  The asker's configuration decides: a promoted learner may be the vote that is needed."""
+def test_learner_grants_votes_because_it_may_have_been_promoted(core: Any) -> None:
+    """17: tikv/raft-rs#57.  The candidate's configuration decides: it may need the vote of a promoted learner."""
     net = Net(core, 4, configuration=core.Configuration((1, 2, 3), (), (4,)))
     assert net.step(4, 3, net.message(PRE_VOTE, 1))[-1].flag
     assert net.step(4, 3, net.message(VOTE, 1))[-1].flag
     assert net.disks[4].vote == 3
 
 
-def test_a_learner_never_campaigns_and_never_counts(core: Any) -> None:
+def test_learner_never_campaigns_or_counts_toward_a_quorum(core: Any) -> None:
     """18: hashicorp/raft#398, #524, redpanda#8495, openraft#1805."""
     net = Net(core, 5, configuration=core.Configuration((1, 2, 3), (), (4, 5)))
     for _ in range(3):
@@ -307,7 +308,7 @@ def test_a_learner_never_campaigns_and_never_counts(core: Any) -> None:
     assert (net.rafts[4].role, net.rafts[4].term) == (FOLLOWER, 0)
     net.cut = {2, 3}
     net.campaign(1)
-    for learner in (4, 5):  # With the asker these would be three of five.
+    for learner in (4, 5):  # With the candidate, these would be three of five.
         net.step(1, learner, net.message(PRE_VOTE_RESPONSE, 1, flag=True))
     assert net.rafts[1].role != CANDIDATE
     net.cut = set()
@@ -348,8 +349,8 @@ def test_a_read_is_not_answered_before_the_leader_has_committed_in_its_own_term(
     assert reads == [("r", 3)]
 
 
-def test_an_answer_to_an_earlier_round_confirms_no_later_read(core: Any) -> None:
-    """20: etcd#20418.  Rounds are numbered by the leader; a deposed one finds nobody to confirm a new one."""
+def test_response_to_an_earlier_read_round_does_not_confirm_a_later_read(core: Any) -> None:
+    """20: etcd#20418.  The leader numbers its read rounds, so a deposed leader cannot get a new round confirmed."""
     net = Net(core, 3)
     leader = net.elect(1)
     net.deliver()
@@ -366,7 +367,7 @@ def test_an_answer_to_an_earlier_round_confirms_no_later_read(core: Any) -> None
     assert [request for request, _ in leader.ready().reads] == ["second"]
 
 
-def test_a_lease_ends_with_the_beginning_of_a_transfer(core: Any) -> None:
+def test_leader_stops_serving_lease_reads_once_a_leadership_transfer_starts(core: Any) -> None:
     """21: etcd#12704, openraft#1747, #1749, raft-rs#141, sofa-jraft#34."""
     net = Net(core, 3, lease=LEASE_US)
     leader = net.elect(1)
@@ -386,8 +387,8 @@ def test_a_lease_ends_with_the_beginning_of_a_transfer(core: Any) -> None:
     assert not leader.ready().reads
 
 
-def test_a_lease_begins_when_the_round_was_sent(core: Any) -> None:
-    """Ongaro 2014 §6.4.1: the followers' promise is as old as the message that they answered."""
+def test_leader_lease_is_measured_from_when_the_heartbeat_was_sent(core: Any) -> None:
+    """Ongaro 2014 §6.4.1: the followers' promise not to vote dates from the message that they answered."""
     net = Net(core, 3, lease=LEASE_US)
     leader = net.elect(1)
     net.heartbeat(1)
@@ -403,7 +404,7 @@ def test_a_lease_begins_when_the_round_was_sent(core: Any) -> None:
     assert not leader.ready().reads
 
 
-def test_neither_a_newer_term_nor_a_restart_ends_the_promise_behind_a_lease(core: Any) -> None:
+def test_follower_ignores_vote_requests_during_a_lease_even_after_a_new_term_or_restart(core: Any) -> None:
     net = Net(core, 3, lease=LEASE_US)
     net.elect(1)
     net.heartbeat(1)
@@ -421,7 +422,7 @@ def test_neither_a_newer_term_nor_a_restart_ends_the_promise_behind_a_lease(core
     assert [(answer.kind, answer.flag) for answer in answers] == [(VOTE_RESPONSE, True)]
 
 
-def test_a_transfer_ends_in_time_and_writes_resume(core: Any) -> None:
+def test_leadership_transfer_to_a_dead_node_times_out_and_writes_resume(core: Any) -> None:
     """22: hashicorp/raft#487, #581, canonical/raft#203, openraft#1747.  The target is dead."""
     net = Net(core, 3)
     leader = net.elect(1)
@@ -439,8 +440,8 @@ def test_a_transfer_ends_in_time_and_writes_resume(core: Any) -> None:
     assert leader.commit == leader.log.last_index
 
 
-def test_a_transfer_is_not_stopped_by_those_who_hear_the_leader(core: Any) -> None:
-    """22: canonical/raft#203.  The vote that a leader asked for is not refused for its sake, and skips the pre-vote."""
+def test_leadership_transfer_succeeds_although_followers_still_hear_the_old_leader(core: Any) -> None:
+    """22: canonical/raft#203.  The target skips the pre-vote, and voters do not apply leader stickiness."""
     net = Net(core, 3)
     net.elect(1).transfer(2)
     net.pump(1)
@@ -450,8 +451,8 @@ def test_a_transfer_is_not_stopped_by_those_who_hear_the_leader(core: Any) -> No
         net.rafts[2].transfer(4)
 
 
-def test_a_target_that_may_not_lead_any_more_is_refused(core: Any) -> None:
-    """22: etcd#11326.  It is demoted: leadership does not move to it."""
+def test_leadership_transfer_to_a_demoted_member_is_refused(core: Any) -> None:
+    """22: etcd#11326."""
     net = Net(core, 3)
     leader = net.elect(1)
     leader.change(core.Configuration((1, 3), (), (2,)))
@@ -462,8 +463,8 @@ def test_a_target_that_may_not_lead_any_more_is_refused(core: Any) -> None:
     assert leader.transferee is None
 
 
-def test_granting_a_pre_vote_changes_nothing(core: Any) -> None:
-    """23: canonical/raft#196, hashicorp/raft#609.  No term, no vote, no election timer."""
+def test_granting_a_pre_vote_changes_no_term_vote_role_or_election_timer(core: Any) -> None:
+    """23: canonical/raft#196, hashicorp/raft#609."""
     net = Net(core, 3)
     raft = net.rafts[1]
     before = (raft.term, raft.vote, raft.role, raft.deadline())
@@ -472,7 +473,7 @@ def test_granting_a_pre_vote_changes_nothing(core: Any) -> None:
     assert (raft.term, raft.vote, raft.role, raft.deadline()) == before
 
 
-def test_a_pre_vote_is_not_taken_for_a_vote(core: Any) -> None:
+def test_pre_vote_responses_and_vote_responses_are_counted_separately(core: Any) -> None:
     """23: canonical/raft#196."""
     net = Net(core, 3)
     net.campaign(1)
@@ -485,8 +486,8 @@ def test_a_pre_vote_is_not_taken_for_a_vote(core: Any) -> None:
     assert net.rafts[1].role == CANDIDATE
 
 
-def test_a_short_log_of_a_high_term_and_a_long_log_of_a_low_one_elect_a_leader(core: Any) -> None:
-    """23: etcd#8501, canonical/raft#279.  A refused pre-vote teaches the asker the higher term."""
+def test_election_succeeds_when_the_node_with_the_highest_term_has_the_oldest_log(core: Any) -> None:
+    """23: etcd#8501, canonical/raft#279.  The candidate learns the higher term from the refusal of its pre-vote."""
     net = Net(
         core, 3, {1: Disk(core, [1], term=10), 2: Disk(core, [1, 2, 2], term=2), 3: Disk(core, [1, 2, 2], term=2)}
     )
@@ -498,7 +499,7 @@ def test_a_short_log_of_a_high_term_and_a_long_log_of_a_low_one_elect_a_leader(c
 
 
 def test_a_former_leader_may_be_elected_again(core: Any) -> None:
-    """23: hashicorp/raft#606.  Who remembers it as leader grants its pre-vote once it has been silent."""
+    """23: hashicorp/raft#606.  Followers that remember it as their leader grant its pre-vote after a silence."""
     net = Net(core, 3)
     net.elect(1)
     net.deliver()
@@ -508,7 +509,7 @@ def test_a_former_leader_may_be_elected_again(core: Any) -> None:
     assert net.elect(1).term == 2
 
 
-def test_an_append_that_is_rejected_is_still_contact_with_the_leader(core: Any) -> None:
+def test_rejected_append_still_resets_the_election_timer(core: Any) -> None:
     """23: redpanda#30817."""
     net = Net(core, 3)
     net.wait(ELECTION - 1)
@@ -521,7 +522,7 @@ def test_an_append_that_is_rejected_is_still_contact_with_the_leader(core: Any) 
 
 
 def test_a_leader_that_hears_no_quorum_steps_down(core: Any) -> None:
-    """24: openraft#2080.  One bridge that still hears it must not keep the others from electing."""
+    """24: openraft#2080.  One follower that still hears the leader must not keep the others from electing another."""
     net = Net(core, 5)
     leader = net.elect(1)
     for _ in range(12):
@@ -531,8 +532,8 @@ def test_a_leader_that_hears_no_quorum_steps_down(core: Any) -> None:
     assert leader.role != LEADER
 
 
-def test_a_bridge_to_a_cut_off_leader_does_not_keep_a_quorum_from_electing(core: Any) -> None:
-    """24: openraft#2080.  The leader reaches the bridge only; the bridge reaches two others, which are a quorum."""
+def test_quorum_elects_a_new_leader_although_one_member_still_hears_the_old_leader(core: Any) -> None:
+    """24: openraft#2080.  The leader reaches only node 3, which forms a quorum with nodes 4 and 5."""
     net = Net(core, 5)
     net.draws = {4: 0, 5: ELECTION}
     net.elect(1)
@@ -554,7 +555,7 @@ def test_a_bridge_to_a_cut_off_leader_does_not_keep_a_quorum_from_electing(core:
     assert net.rafts[1].role != LEADER
 
 
-def test_a_sole_voter_commits_nothing_before_its_own_sync(core: Any) -> None:
+def test_sole_voter_commits_an_entry_only_after_its_disk_sync(core: Any) -> None:
     """25: etcd#14370."""
     net = Net(core, 1)
     net.slow = {1}
@@ -572,7 +573,7 @@ def test_a_sole_voter_commits_nothing_before_its_own_sync(core: Any) -> None:
     assert raft.commit == 2
 
 
-def test_a_leader_that_gave_up_never_uses_an_index_again_in_that_term(core: Any) -> None:
+def test_leader_that_resigned_never_reuses_a_log_index_in_the_same_term(core: Any) -> None:
     """26: canonical/raft#320.  After a failed write another entry must not get the same term and index."""
     net = Net(core, 3)
     leader = net.elect(1)
@@ -597,16 +598,16 @@ def test_a_leader_that_gave_up_never_uses_an_index_again_in_that_term(core: Any)
     )
 
 
-def test_a_restart_commits_nothing_that_its_log_does_not_hold(core: Any) -> None:
-    """27: PySyncObj#197.  The commit index is not stored; what a leader says of it is clamped to what was verified."""
+def test_restarted_follower_does_not_commit_past_the_end_of_its_log(core: Any) -> None:
+    """27: PySyncObj#197.  The commit index is not stored, and the leader's is clamped to the matching entries."""
     net = Net(core, 3, {1: Disk(core, [1, 1, 1])})
     assert net.rafts[1].commit == 0
     net.append(1, source=2, term=1, previous=(3, 1), terms=[], commit=9)
     assert net.rafts[1].commit == net.rafts[1].applicable() == 3
 
 
-def test_the_completion_of_an_old_write_vouches_for_no_newer_entry(core: Any) -> None:
-    """28: etcd-io/raft's ABA race.  Entries of three leaders at the same indexes, while one write is under way."""
+def test_completed_disk_write_does_not_acknowledge_entries_replaced_during_the_write(core: Any) -> None:
+    """28: etcd-io/raft's ABA race.  Three leaders send entries for the same indexes during one disk write."""
     net = Net(core, 5)
     net.slow = {1}
     net.append(1, source=2, term=1, previous=(0, 0), terms=[1, 1, 1])
@@ -620,8 +621,8 @@ def test_the_completion_of_an_old_write_vouches_for_no_newer_entry(core: Any) ->
     assert net.rafts[1].stable == 3 and net.disks[1].term == 3
 
 
-def test_the_members_are_in_the_snapshot_as_of_its_index(core: Any) -> None:
-    """29: openraft dba24036, PySyncObj#133, matrixone#24966.  Not as the process was started, and not as of later."""
+def test_configuration_at_returns_the_members_as_of_the_given_index(core: Any) -> None:
+    """29: openraft dba24036, PySyncObj#133, matrixone#24966.  A snapshot needs the members as of its index."""
     net = Net(core, 3)
     leader = net.elect(1)
     before = leader.log.last_index
@@ -634,7 +635,7 @@ def test_the_members_are_in_the_snapshot_as_of_its_index(core: Any) -> None:
     assert leader.configuration_at(leader.commit).voters == (1, 2)
 
 
-def test_a_restart_goes_by_the_members_in_the_log_not_by_those_of_the_start(core: Any) -> None:
+def test_restart_uses_the_configuration_in_the_log_instead_of_the_initial_members(core: Any) -> None:
     """29: PySyncObj#133."""
     net = Net(core, 3)
     net.elect(1).change(core.Configuration((1, 2)))
@@ -643,8 +644,8 @@ def test_a_restart_goes_by_the_members_in_the_log_not_by_those_of_the_start(core
     assert net.boot(2).configuration.voters == (1, 2)
 
 
-def test_progress_never_goes_back_on_late_rejections(core: Any) -> None:
-    """32: etcd-io/raft#148, little-raft#18, raft-rs#555.  0 <= match < next, whatever arrives in whatever order."""
+def test_late_append_rejections_never_lower_the_match_index(core: Any) -> None:
+    """32: etcd-io/raft#148, little-raft#18, raft-rs#555.  0 <= match < next holds for any order of responses."""
     net = Net(core, 3)
     leader = net.elect(1)
     net.deliver()
@@ -663,7 +664,7 @@ def test_progress_never_goes_back_on_late_rejections(core: Any) -> None:
         net.step(1, 2, net.message(APPEND_RESPONSE, leader.term, index=99, hint=99, flag=True))
 
 
-def test_a_lock_expires_by_logged_time_and_hands_out_fencing_tokens(core: Any) -> None:
+def test_lock_expires_by_logged_time_and_the_next_holder_gets_a_higher_fencing_token(core: Any) -> None:
     """31: PySyncObj#108, #113."""
     world = World(core, machine=Primitives)
     first = world.elect()
@@ -680,7 +681,7 @@ def test_a_lock_expires_by_logged_time_and_hands_out_fencing_tokens(core: Any) -
 
 
 def test_a_member_that_lost_its_disk_does_not_count_under_its_old_id(core: Any) -> None:
-    """33: etcd#21271, hyperledger/fabric#442.  It has acknowledged what it does not hold any more."""
+    """33: etcd#21271, hyperledger/fabric#442.  The member has acknowledged entries that it no longer has."""
     world = World(core)
     leader = world.elect()
     lagging, wiped = (id for id in IDS if id != leader)
@@ -692,13 +693,13 @@ def test_a_member_that_lost_its_disk_does_not_count_under_its_old_id(core: Any) 
     world.make(wiped, IDS)
     world.boot(wiped)
     world.run(20_000)
-    assert world.leader() is None  # Else what was acknowledged is gone.
+    assert world.leader() is None  # A leader would lack the acknowledged write.
     world.cut = set()
     with pytest.raises(WrongDirectory, match=f"raftplug members replace {wiped} {wiped}"):
         world.run(20_000)
 
 
-def test_a_late_answer_of_an_earlier_directory_does_not_make_it_the_one_that_the_group_knows(core: Any) -> None:
+def test_late_response_from_a_replaced_data_directory_does_not_set_the_recorded_directory_id(core: Any) -> None:
     """`raftplug sim --seed 249 --long`: the member's new directory was refused, and its node stopped."""
     world = World(core)
     late = IDS[-1]
@@ -711,8 +712,8 @@ def test_a_late_answer_of_an_earlier_directory_does_not_make_it_the_one_that_the
     assert world.raft(leader).configuration.directory_ids[late] == world.storages[late].identity.directory_id
 
 
-def test_what_a_removed_directory_said_tells_nothing_of_the_one_that_takes_its_id(core: Any) -> None:
-    """`raftplug sim --seed 200423 --nodes 4`: in one term, a late answer came after the id was added again."""
+def test_late_responses_from_a_removed_node_do_not_count_for_a_new_node_with_the_same_id(core: Any) -> None:
+    """`raftplug sim --seed 200423 --nodes 4`: a late response arrived after the id was added again in the same term."""
     world = World(core)
     leader = world.elect()
     driver, raft = world.nodes[leader].drivers[GROUP], world.raft(leader)
@@ -736,19 +737,19 @@ def test_what_a_removed_directory_said_tells_nothing_of_the_one_that_takes_its_i
     assert raft.configuration.directory_ids["n4"] == world.storages["n4"].identity.directory_id
 
 
-def test_who_was_removed_and_starts_again_beside_a_sole_voter_waits_for_it(core: Any) -> None:
-    """`raftplug sim --seed 281 --nodes 3`: a configuration of one other passed for one of ourselves alone."""
+def test_removed_node_waits_an_election_timeout_after_restart_if_one_other_voter_remains(core: Any) -> None:
+    """`raftplug sim --seed 281 --nodes 3`: the node mistook a configuration with one other voter for being alone."""
     members, log = core.Configuration((1, 2)), core.Log()
     log.append(1, CONFIGURATION, core.Configuration((1,)).encode())
     raft = core.Raft(2, members, log, 1, None, 0, ELECTION, HEARTBEAT, lambda bound: 0)
     raft.tick(ELECTION - 1)
     assert raft.role == FOLLOWER
     raft.tick(ELECTION)
-    assert raft.role == PRE_CANDIDATE  # By the configuration that is not known to be over.
+    assert raft.role == PRE_CANDIDATE  # The removal is not known to be committed.
 
 
-def test_who_lost_its_disk_asks_for_no_vote(core: Any) -> None:
-    """33, at the level of the rules: it does not count itself either."""
+def test_member_with_a_different_data_directory_id_does_not_campaign(core: Any) -> None:
+    """33, in `Raft` alone: a member that lost its disk does not count its own vote either."""
     members = core.Configuration((1, 2, 3), directory_ids={1: b"first", 2: b"second", 3: b"third"})
     log = core.Log()
     options = (0, None, 0, ELECTION, HEARTBEAT, lambda bound: 0)
@@ -759,12 +760,12 @@ def test_who_lost_its_disk_asks_for_no_vote(core: Any) -> None:
     assert [message.kind for message in old.ready().messages] == [PRE_VOTE, PRE_VOTE]
 
 
-def test_who_joined_has_no_part_in_elections_until_the_log_names_its_directory(core: Any) -> None:
-    """33: as members of old, by id alone, new disks would found the group anew (`raftplug sim --seed 102945`)."""
+def test_joined_node_neither_votes_nor_campaigns_until_the_log_records_its_directory_id(core: Any) -> None:
+    """33: if ids alone counted, empty disks could bootstrap the group again (`raftplug sim --seed 102945`)."""
     old, new = {2: b"second"}, {1: b"new", 2: b"second"}
 
     def part(of: Any, *directory_ids: dict[int, bytes] | None, joined: bool = True) -> tuple[bool, bool]:
-        """Whether it would vote for another, and campaign, by a log that names members with these directories."""
+        """Return whether node 1 would vote, and campaign, if its log has configurations with these directory ids."""
         log = of.Log()
         for number, each in enumerate(directory_ids):
             members = (1, 2, 3) if each is not None else (2, 3)
@@ -785,8 +786,8 @@ def test_who_joined_has_no_part_in_elections_until_the_log_names_its_directory(c
     assert part(mutated(bug), old)[0]
 
 
-def test_nobody_becomes_a_voter_who_does_not_know_its_own_directory_in_the_log(core: Any) -> None:
-    """17 with 33: who joined votes only once the log names it, so as a voter it has to have that on its disk."""
+def test_learner_is_promoted_only_after_it_stores_the_entry_with_its_directory_id(core: Any) -> None:
+    """17 with 33: a joined node votes only once its log records its directory, so a voter needs that entry on disk."""
 
     def promotes(directory_ids: dict[int, bytes], match: int) -> bool:
         members = core.Configuration((1,), (), (2,), (2,), {1: b"first", **directory_ids})
@@ -807,8 +808,8 @@ def test_nobody_becomes_a_voter_who_does_not_know_its_own_directory_in_the_log(c
     assert not promotes({}, 1)
 
 
-def test_an_answer_to_a_request_of_a_lost_disk_elects_nobody(core: Any) -> None:
-    """33: the lost disk asked in the same term, and may have led it (found by `raftplug sim --seed 1233`)."""
+def test_vote_responses_meant_for_a_previous_data_directory_are_not_counted(core: Any) -> None:
+    """33: before losing its disk, the node campaigned in this term, and may have won (`raftplug sim --seed 1233`)."""
     raft = core.Raft(
         1,
         core.Configuration((1, 2, 3)),
@@ -839,7 +840,7 @@ def test_an_answer_to_a_request_of_a_lost_disk_elects_nobody(core: Any) -> None:
     assert raft.role == LEADER
 
 
-def test_a_follower_whose_answer_about_a_snapshot_was_lost_still_catches_up(core: Any) -> None:
+def test_follower_catches_up_although_its_snapshot_acknowledgement_was_lost(core: Any) -> None:
     """Found by `raftplug sim --seed 1016`: the leader had compacted beyond the snapshot before the answer came."""
     net = Net(core, 3)
     leader = net.elect(1)
@@ -848,7 +849,7 @@ def test_a_follower_whose_answer_about_a_snapshot_was_lost_still_catches_up(core
     net.cut = set()
     net.heartbeat(1)
     net.deliver(lambda source, target, message: not (source == 3 and message.kind == APPEND_RESPONSE and message.flag))
-    assert net.rafts[3].log.base_index == 11  # It has the snapshot, and what it said of it …
+    assert net.rafts[3].log.base_index == 11  # Node 3 has the snapshot, but its acknowledgement …
     net.sent.clear()  # … is lost.
     net.cut = {3}
     _grow(net, leader, 10)
@@ -860,7 +861,7 @@ def test_a_follower_whose_answer_about_a_snapshot_was_lost_still_catches_up(core
     assert net.rafts[3].commit == 21
 
 
-def test_a_follower_with_a_longer_conflicting_log_is_sent_the_snapshot_again(core: Any) -> None:
+def test_lost_snapshot_is_resent_to_a_follower_with_a_longer_conflicting_log(core: Any) -> None:
     """Found by `raftplug sim --seed 2944`: the snapshot was lost, and the follower's own log reached beyond it."""
     net = Net(core, 3, {3: Disk(core, [1] * 15), 1: Disk(core, [1, 2], term=2), 2: Disk(core, [1, 2], term=2)})
     net.cut = {3}
@@ -879,7 +880,7 @@ def test_a_follower_with_a_longer_conflicting_log_is_sent_the_snapshot_again(cor
 
 
 def _grow(net: Net, leader: Any, entries: int) -> None:
-    """The leader commits so many more entries, and compacts its log up to the last of them."""
+    """Commit this many more entries, and compact the leader's log up to the last of them."""
     for _ in range(entries):
         leader.propose(TRANSITION, b"x")
         net.pump(leader.id)
@@ -897,7 +898,7 @@ def _here(method: str, old: str, new: str) -> Mutant:
 
 def _each_comparison(core: Any) -> None:
     for own, theirs, granted in (([1] * 5, (3, 2), True), ([1, 1, 2], (5, 1), False), ([1] * 5, (4, 1), False)):
-        test_logs_are_compared_by_last_term_and_then_by_length(core, own, theirs, granted)
+        test_voter_compares_logs_by_last_term_and_then_by_length(core, own, theirs, granted)
 
 
 @pytest.mark.parametrize(
@@ -908,11 +909,11 @@ def _each_comparison(core: Any) -> None:
             _planted("commit by counting an old-term entry"),
         ),
         (
-            test_a_follower_commits_nothing_that_its_leader_has_not_verified,
+            test_follower_does_not_commit_past_the_entries_that_match_its_leader,
             _planted("commit not clamped to what was verified"),
         ),
         (
-            test_an_acknowledgement_claims_only_what_the_leader_has_verified,
+            test_append_response_acknowledges_only_entries_known_to_match_the_leader,
             _planted("match index from the follower's last index"),
         ),
         (test_a_late_append_of_known_entries_truncates_nothing, _planted("truncate always on append")),
@@ -936,9 +937,9 @@ def _each_comparison(core: Any) -> None:
                 "if index <= self.commit:",
             ),
         ),
-        (test_an_older_snapshot_changes_nothing, _planted("older snapshot installed")),
+        (test_snapshot_older_than_the_installed_snapshot_is_ignored, _planted("older snapshot installed")),
         (
-            test_an_older_snapshot_changes_nothing,
+            test_snapshot_older_than_the_installed_snapshot_is_ignored,
             _here(
                 "snapshot_stored",
                 "if index <= self.snapshot_index:",
@@ -947,7 +948,7 @@ def _each_comparison(core: Any) -> None:
         ),
         (test_a_vote_of_an_older_term_is_not_counted, _planted("stale vote response counted")),
         (
-            test_a_vote_that_is_delivered_twice_is_one_vote,
+            test_duplicated_vote_response_is_counted_once,
             _here(
                 "_count_vote",
                 "self._votes.add(voter)",
@@ -955,12 +956,12 @@ def _each_comparison(core: Any) -> None:
             ),
         ),
         (
-            test_a_vote_is_never_taken_back_within_its_term,
+            test_candidate_that_steps_down_within_its_term_keeps_its_vote,
             _here("_become_follower", "self.leader = leader", "self.leader = leader\n        self.vote = None"),
         ),
-        (test_a_vote_survives_a_restart_and_leaves_only_when_it_will, _planted("vote before fsync")),
+        (test_vote_is_sent_only_once_durable_and_survives_a_restart, _planted("vote before fsync")),
         (
-            test_a_term_is_never_behind_the_log_after_a_restart,
+            test_restart_with_a_term_below_the_last_log_term_raises_invariant_violated,
             _here("__init__", "if term < log.last_term:", "if False:"),
         ),
         (_each_comparison, _planted("log comparison by index only")),
@@ -975,7 +976,7 @@ def _each_comparison(core: Any) -> None:
         ),
     ],
 )
-def test_with_the_bug_planted_its_test_fails(test: Callable[[Any], None], mutant: Mutant) -> None:
-    """1 to 12: each test above can fail, shown on the Python core's rules with one place changed."""
+def test_regression_test_fails_when_its_raft_bug_is_planted(test: Callable[[Any], None], mutant: Mutant) -> None:
+    """Show that the tests of bugs 1 to 12 can fail, by running each on a mutant of the Python core."""
     with pytest.raises((AssertionError, RaftplugError, pytest.fail.Exception)):
         test(mutated(mutant))

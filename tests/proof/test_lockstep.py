@@ -1,7 +1,7 @@
-"""The rules of both cores in lockstep: any operation in any order, garbage included, gives the same bytes and refusals.
+"""Runs `Raft` on both cores in lockstep: any operations, even invalid ones, must give the same bytes and errors.
 
-Two ways to go: one replica that is told anything, and a whole group whose messages are delivered, lost, repeated and
-damaged in any order, so that elections, repairs and snapshots do happen.
+One test feeds arbitrary inputs to a single replica.  Another runs a whole group whose messages are delivered, lost,
+duplicated and corrupted in any order, so that elections, log repairs and snapshots do happen.
 """
 
 from __future__ import annotations
@@ -34,7 +34,8 @@ LOCKSTEP = settings(
     suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow], deadline=None, max_examples=150
 )
 FIELDS = ("kind", "term", "index", "log_term", "commit", "context", "hint", "flag")
-PROGRESS = [name for name in load_core("python").Progress.__slots__ if name != "_ends"]  # That is what is in flight.
+# `_ends` tracks the appends in flight.
+PROGRESS = [name for name in load_core("python").Progress.__slots__ if name != "_ends"]
 
 
 def message_bytes(message: Any) -> Any:
@@ -42,7 +43,7 @@ def message_bytes(message: Any) -> Any:
 
 
 def all_of(raft: Any) -> dict[str, Any]:
-    """Everything public of a replica's rules, in a form that can be compared across cores."""
+    """Return the public state of a `Raft` object, in a form that can be compared across cores."""
     log = raft.log
     return {
         **{
@@ -70,7 +71,7 @@ def ready_of(ready: Any) -> tuple[Any, ...]:
 
 
 def outcome(call: Any, *arguments: Any) -> Any:
-    """What a call gives, or the type and text of its exception."""
+    """Return the result of a call, or the type and text of its exception."""
     try:
         result = call(*arguments)
     except Exception as error:
@@ -78,14 +79,14 @@ def outcome(call: Any, *arguments: Any) -> Any:
     return ready_of(result) if hasattr(result, "failed_reads") else result
 
 
-# ------------------------------------------------------------ one replica that is told anything
+# ------------------------------------------------------------ one replica with arbitrary inputs
 #
-# Any value, of the types that the signatures name: a str where `bytes` stands is mypy's to refuse.
+# Values are arbitrary, but have the annotated types: passing a str for `bytes` is left for mypy to catch.
 
 small = st.integers(0, 6)
 number = st.one_of(small, small, small, st.sampled_from([9, 255, 1 << 32, HIGHEST - 1, HIGHEST, LIMIT - 1]))
 peer = st.sampled_from([1, 2, 3, 4, 5, "x", None])
-# Entries: their terms, where a bit is turned over (or nowhere), and whether what is there is cut short.
+# The entries of a message: none, a list of terms, terms and the position of a flipped bit, or random bytes.
 entries = st.one_of(
     st.just(None),
     st.lists(st.integers(1, 4), min_size=1, max_size=4).map(sorted),
@@ -170,7 +171,7 @@ class One:
         return step(self.raft, message, peer)
 
     def likely(self, kind: int, numbers: list[int], flag: bool, peer: Any, entries: Any) -> Any:
-        """A message that fits where the replica is: its term or the next one, an index of its log."""
+        """Deliver a plausible message: it has the replica's term or the next one, and an index of its log."""
         log = self.raft.log
         term = self.raft.term + (numbers[0] == 6 or kind == 2)
         index = max(0, log.last_index - numbers[1]) if numbers[1] < 6 else log.last_index + 1
@@ -182,7 +183,7 @@ class One:
         return self.step(kind, numbers, flag, peer, entries)
 
     def lead(self) -> Any:
-        """All others elect it."""
+        """Have all other members vote for this replica."""
         seen = [outcome(self.elapse, 3 * ELECTION), outcome(self.settle)]
         for kind in (PRE_VOTE_RESPONSE, VOTE_RESPONSE):
             for peer in (2, 3, 4, 5):
@@ -192,14 +193,14 @@ class One:
         return seen
 
     def acknowledge(self, peer: int, last: bool) -> Any:
-        """The answer that a leader waits for: a peer has all, or all but what the leader sent last."""
+        """Deliver a peer's acknowledgement of the whole log, or of all but its last entry."""
         log = self.raft.log
         index = log.last_index if last else max(log.last_index - 1, 0)
         message = self.core.Message(APPEND_RESPONSE, self.raft.term, index, hint=log.last_index, context=1, flag=True)
         return self.raft.step(message, peer)
 
     def block(self, entries: Any, index: int, log_term: int) -> bytes:
-        """Entries that continue the replica's log at `index`, perhaps with one bit turned over."""
+        """Return entries that continue the replica's log at `index`, possibly with one bit flipped."""
         if entries is None or isinstance(entries, bytes):
             return entries or b""
         terms, position = entries if isinstance(entries, tuple) else (entries, None)
@@ -224,7 +225,7 @@ class One:
         return self.raft.tick(min(self.raft.now + microseconds, 1 << 62))
 
     def settle(self) -> Any:
-        """Turns until nothing is left to write."""
+        """Call `ready` and `persisted` until nothing is left to write."""
         seen = []
         for _ in range(9):
             ready = self.raft.ready()
@@ -241,7 +242,7 @@ class One:
 @pytest.mark.slow
 @given(start=starts, script=st.lists(operation, min_size=25, max_size=60))
 @LOCKSTEP
-def test_a_replica_that_is_told_anything_is_the_same_on_both_cores(
+def test_replica_state_is_the_same_on_both_cores_after_arbitrary_inputs(
     both_cores: tuple[SimpleNamespace, SimpleNamespace], start: Any, script: list[tuple[Any, ...]]
 ) -> None:
     first, second = (One(core, start) for core in both_cores)
@@ -276,7 +277,7 @@ group_operation = st.one_of(
 
 
 class Group(Net):
-    """Three replicas on one core; what each operation does is told as data."""
+    """Three replicas on one core.  `told` records the effects of each operation, for comparison."""
 
     def __init__(self, core: Any, limits: tuple[int, int], logs: list[list[int]]) -> None:
         self.told: list[Any] = []
@@ -331,7 +332,7 @@ class Group(Net):
             self.sent.append(self.sent[choice % len(self.sent)])
 
     def do_damage(self, choice: int, field: str, value: int) -> None:
-        """One field is another number: what no check of a frame would let through, and what must not differ even so."""
+        """Deliver a copy with one field changed.  Frame checks would reject it, but the cores must still agree."""
         if self.sent:
             source, target, old = self.sent[choice % len(self.sent)]
             message = self.core.Message.decode(old.encode())
@@ -344,7 +345,7 @@ class Group(Net):
         self.attempt(id, self.rafts[id].tick, self.now)
 
     def do_elect(self, id: int) -> None:
-        """Without trouble on the way, that is."""
+        """Heal all partitions, and run an election without faults."""
         self.cut.clear()
         self.do_elapse(id, 2 * ELECTION)
         self.do_all()
@@ -397,7 +398,7 @@ class Group(Net):
     script=st.lists(group_operation, min_size=40, max_size=100),
 )
 @LOCKSTEP
-def test_a_group_is_the_same_on_both_cores(
+def test_group_state_is_the_same_on_both_cores_under_random_faults(
     both_cores: tuple[SimpleNamespace, SimpleNamespace],
     limits: tuple[int, int],
     logs: list[list[int]],
@@ -409,18 +410,18 @@ def test_a_group_is_the_same_on_both_cores(
         for group in (first, second):
             try:
                 stops.append(group.do(each))
-            except (RaftplugError, IndexError) as error:  # What must stop a replica ends the story, on both alike.
+            except (RaftplugError, IndexError) as error:  # A fatal error ends the run, and must match.
                 stops.append((type(error).__name__, str(error)))
         assert stops[0] == stops[1], each
         if isinstance(stops[0][0], str):
             return
 
 
-# ------------------------------------------------------------------- the last lines of defence
+# ------------------------------------------------------------------- internal guards
 
 
-def test_what_no_message_can_cause_is_still_refused() -> None:
-    """Guards that stand behind other guards, on the core where a test can get behind those."""
+def test_truncating_committed_entries_or_compacting_past_the_snapshot_violates_an_invariant() -> None:
+    """No message can reach these guards, so the test calls the Python core's private methods."""
     core = load_core("python")
     net = Net(core, 3)
     leader = net.elect(1)
@@ -431,7 +432,7 @@ def test_what_no_message_can_cause_is_still_refused() -> None:
         leader._send_snapshot(leader.progress[2])
 
 
-def test_what_waits_for_the_disk_is_not_sent_in_another_term() -> None:
+def test_message_held_for_a_disk_write_is_dropped_if_its_term_is_outdated() -> None:
     core = load_core("python")
     net = Net(core, 3)
     net.slow = {1}

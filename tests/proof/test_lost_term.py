@@ -1,4 +1,4 @@
-"""The simulator reaches the election in which only the term of its lost entries keeps a repairing voter safe."""
+"""Simulates an election in which a voter under log repair is safe only because it knows its lost entries' term."""
 
 import pytest
 
@@ -9,7 +9,7 @@ pytestmark = pytest.mark.sim
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize(("seed", "nodes"), [(5, 3), (2, 5)])
-def test_a_follower_that_lost_a_term_does_not_elect_the_deposed_leader(core, seed, nodes):
+def test_follower_that_lost_the_entries_of_a_term_does_not_elect_the_deposed_leader(core, seed, nodes):
     report = Simulation(seed, core=core, nodes=nodes, events=2_000, faults=("lost_term",)).run()
     assert report.violation is None
     assert report.faults["lost_term"]

@@ -1,4 +1,4 @@
-"""No call of a core ends the process, however odd it is; and both cores answer odd calls alike."""
+"""Invalid ("odd") calls of a core never crash the process, and both cores handle them alike.  See odd_calls.py."""
 
 from __future__ import annotations
 
@@ -21,16 +21,16 @@ pytestmark = [pytest.mark.sim, pytest.mark.slow]
 
 LIMIT_S = 100
 LOOKED_AT = ("Raises", "RaisingInt", "Meddler", "MeddlingInt", "MeddlingStr", "self")
-"""Objects that notice being looked at: how often, and in which order, is not the same."""
+"""Arguments that react to being inspected.  The cores differ in how often, and in which order, they inspect them."""
 EXACT = ("Log", "Message", "Progress")
-"""Whose arguments both cores check by hand; elsewhere the compiled core's types do it, and the Python core does not."""
+"""Classes whose arguments both cores check explicitly.  Elsewhere, only the compiled core's C types check them."""
 SET_LATER = ("Message", "Progress")
-"""Whose attributes may be set; the Python core looks at them where they are used."""
+"""Classes with settable attributes, which the Python core checks only when it uses them."""
 TRUTHS = ("set flag", "set paused", "set sleeping", "set closed")
 
 
 def in_a_process(*arguments: str) -> subprocess.CompletedProcess[str]:
-    """Run Python, which finds the same raftplug, with these arguments."""
+    """Run Python with these arguments, in a subprocess that imports the same raftplug."""
     paths = [str(Path(raftplug.__file__).parents[1]), os.environ.get("PYTHONPATH", "")]
     return subprocess.run(
         [sys.executable, *arguments],
@@ -45,7 +45,7 @@ def in_a_process(*arguments: str) -> subprocess.CompletedProcess[str]:
 
 @cache
 def outcomes(core: str, name: str, watch: Path) -> dict[str, tuple[str, str]]:
-    """What each odd call did, in a process of its own; the test fails if that is ended."""
+    """Run the odd calls of one class in a subprocess, and return their outcomes.  Fail the test if it crashes."""
     done = in_a_process(odd_calls.__file__, core, name, str(watch))
     if done.returncode:
         ended = signal.Signals(-done.returncode).name if done.returncode < 0 else f"exit code {done.returncode}"
@@ -60,14 +60,16 @@ def watched(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.mark.every_commit
-def test_no_odd_call_crashes_the_compiled_core(both_cores: tuple[Any, Any]) -> None:
+def test_invalid_arguments_never_crash_the_compiled_core(both_cores: tuple[Any, Any]) -> None:
     done = in_a_process(odd_calls.__file__, "cython", "--all")
     assert done.returncode == 0, done.stdout + done.stderr[-2000:]
     assert [line.partition(":")[0] for line in done.stdout.splitlines()] == list(odd_calls.SUBJECTS)
 
 
 @pytest.mark.parametrize("name", odd_calls.SUBJECTS)
-def test_an_odd_call_raises_or_answers(core: Any, name: str, watched: Path) -> None:
+def test_core_call_with_invalid_arguments_returns_or_raises_an_ordinary_exception(
+    core: Any, name: str, watched: Path
+) -> None:
     found = outcomes(core.name, name, watched)
     assert len(found) > 500
     for what, (did, after) in found.items():
@@ -77,8 +79,10 @@ def test_an_odd_call_raises_or_answers(core: Any, name: str, watched: Path) -> N
 
 
 @pytest.mark.parametrize("name", odd_calls.SUBJECTS)
-def test_the_cores_refuse_odd_calls_alike(both_cores: tuple[Any, Any], name: str, watched: Path) -> None:
-    """The same answer or the same error, and the same object afterwards."""
+def test_both_cores_handle_invalid_arguments_equivalently(
+    both_cores: tuple[Any, Any], name: str, watched: Path
+) -> None:
+    """Both cores give the same result or error, and leave the object in the same state."""
     python, compiled = (outcomes(core.name, name, watched) for core in both_cores)
     assert python.keys() == compiled.keys()
     different = {
@@ -90,7 +94,7 @@ def test_the_cores_refuse_odd_calls_alike(both_cores: tuple[Any, Any], name: str
 
 
 def alike(name: str, what: str, python: dict[str, tuple[str, str]], compiled: dict[str, tuple[str, str]]) -> bool:
-    """Whether both cores did the same, as far as that can be wanted."""
+    """Return whether both cores behaved the same, apart from unavoidable differences."""
     if what.endswith(LOOKED_AT) or what.startswith("module: now_us"):
         return True
     (did, after), (compiled_did, compiled_after) = python[what], compiled[what]
@@ -103,9 +107,9 @@ def alike(name: str, what: str, python: dict[str, tuple[str, str]], compiled: di
     refused = compiled_did in ("TypeError!", "AttributeError!", "OverflowError!", "ValueError!", "InvariantViolated!")
     refused |= call.startswith("delete ") and compiled_did == "NotImplementedError!"  # Cython's, for a C attribute.
     if call.startswith(("set ", "delete ")):
-        # An assignment that is refused changes nothing; on the Python core slots take anything.
+        # A rejected assignment must change nothing.  The Python core's slots accept any value.
         if compiled_did == did == "None":
-            return call.endswith(" to True") or call.startswith(TRUTHS)  # Of which only the truth value is kept.
+            return call.endswith(" to True") or call.startswith(TRUTHS)  # Only the truth value is stored.
         if not refused or compiled_after != untouched:
             return False
         return not after.endswith("!") or kind(after) == kind(compiled_did) or name not in SET_LATER
@@ -114,16 +118,16 @@ def alike(name: str, what: str, python: dict[str, tuple[str, str]], compiled: di
     if name in EXACT:
         return False
     if what.endswith(("is 1.0", "is Index")):
-        return True  # C integers are made of them.
+        return True  # Cython converts these to C integers.
     return refused and compiled_after == untouched
 
 
 def kind(outcome: str) -> str:
-    """What is no such object, or has no such attribute, may be said either way."""
+    """Treat `AttributeError` as `TypeError`, since an object of the wrong type may cause either."""
     return "TypeError!" if outcome == "AttributeError!" else outcome
 
 
-def test_damaged_frames_messages_and_blocks_are_refused_alike(both_cores: tuple[Any, Any]) -> None:
+def test_both_cores_reject_equally_many_fuzzed_frames_messages_and_log_blocks(both_cores: tuple[Any, Any]) -> None:
     python, compiled = (fuzz.run(core, seed=1, count=1_000) for core in both_cores)
     assert python == compiled
     assert len(python) == 7 and min(python.values()) > 50
@@ -136,7 +140,7 @@ CHAINS = {
 
 
 @pytest.mark.parametrize("name", CHAINS)
-def test_a_chain_of_any_length_is_freed(core: Any, name: str) -> None:
+def test_freeing_a_deeply_nested_chain_of_core_objects_does_not_crash(core: Any, name: str) -> None:
     code = f"from raftplug.core import load; core = load({core.name!r}); chain = None\n"
     code += f"for _ in range(300_000): {CHAINS[name]}\ndel chain\nprint('freed')"
     assert in_a_process("-c", code).stdout == "freed\n"

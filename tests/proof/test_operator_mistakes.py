@@ -1,4 +1,4 @@
-"""A few seeds of the search for an operator's mistakes; `.ci/long` runs new ones."""
+"""Runs a few seeds of each theme of operator_mistakes.py.  `.ci/long` runs new seeds."""
 
 import pytest
 
@@ -10,13 +10,13 @@ pytestmark = pytest.mark.sim
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
-def test_each_mistake_is_refused_or_harmless(seed, tmp_path):
+def test_each_operator_mistake_is_refused_or_harmless(seed, tmp_path):
     assert search(seed, tmp_path, "mistakes")
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [*range(9), 44, 123])
-def test_no_copy_displaces_a_cluster_that_went_on_working(seed, tmp_path):
+def test_cloned_or_restored_copy_never_displaces_the_live_cluster(seed, tmp_path):
     assert search(seed, tmp_path, "copies")
 
 
@@ -31,12 +31,12 @@ FOUND = {
     "a removed group stops a new node": 41,
     "a former role stops a new directory": 19,
 }
-"""A seed for each kind of fault that the search has found.  A change of the acts changes what they do."""
+"""A seed for each kind of bug that the search has found.  Changing the search's actions changes what a seed does."""
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", FOUND)
-def test_a_fault_that_the_search_found_stays_fixed(fault, tmp_path):
+def test_cluster_lifecycle_seed_that_once_found_a_bug_passes(fault, tmp_path):
     assert search(FOUND[fault], tmp_path, ("mistakes", *THEMES)[FOUND[fault] % 7])
 
 
@@ -53,7 +53,7 @@ def test_a_fault_that_the_search_found_stays_fixed(fault, tmp_path):
         pytest.param(2019, "copies", id="an old node starts beside a copy that has just elected"),
     ],
 )
-def test_a_fault_of_a_theme_stays_fixed(seed, theme, tmp_path):
+def test_cluster_copy_or_recovery_seed_that_once_found_a_bug_passes(seed, theme, tmp_path):
     assert search(seed, tmp_path, theme)
 
 
@@ -70,5 +70,5 @@ def test_a_fault_of_a_theme_stays_fixed(seed, theme, tmp_path):
         pytest.param(8037, id="old nodes stop a node that joins the recovered one", marks=pytest.mark.slow),
     ],
 )
-def test_after_cuts_and_slips_one_side_serves_with_every_write(seed, tmp_path):
+def test_exactly_one_cluster_serves_all_writes_after_outages_and_mistyped_options(seed, tmp_path):
     assert search(seed, tmp_path, "links")

@@ -1,4 +1,4 @@
-"""One seed of the search that restores to points in time; `.ci/long` runs new ones."""
+"""Runs one seed of past_states.py, the search over point-in-time restores.  `.ci/long` runs new seeds."""
 
 import pytest
 
@@ -11,6 +11,6 @@ from past_states import search
 pytestmark = pytest.mark.sim
 
 
-def test_a_restore_to_a_point_has_the_state_that_was_recorded_there(tmp_path):
+def test_point_in_time_restore_reproduces_the_state_recorded_at_that_point(tmp_path):
     acts = search(0, tmp_path)
     assert all(acts[f"restore of {name}"] for name in ("kv", "sql", "queue", "keyed", "all"))

@@ -1,4 +1,7 @@
-"""Who tells a replica that it was removed while it was down, and who must not."""
+"""Tests which members may notify a replica that it was removed while it was down.
+
+The removal notice is part of the response to the removed replica's pre-vote request.
+"""
 
 import pytest
 
@@ -46,24 +49,24 @@ def add_again_without_voter(net):
     assert leader.commit == leader.configuration_index
 
 
-def test_a_follower_tells_a_removed_replica(net):
+def test_follower_answers_a_pre_vote_from_a_removed_replica_with_a_removal_notice(net):
     assert is_dismissed_by_voter(net)
 
 
-def test_a_quiesced_follower_tells_it_and_stays_quiesced(net):
+def test_quiesced_follower_sends_the_removal_notice_and_stays_quiesced(net):
     net.rafts[VOTER].quiesce()
     net.wait(10 * ELECTION)
     assert is_dismissed_by_voter(net)
     assert net.rafts[VOTER].quiesced
 
 
-def test_a_follower_that_has_lost_its_leader_dismisses_nobody(net):
+def test_follower_that_lost_its_leader_sends_no_removal_notice(net):
     add_again_without_voter(net)
     net.wait(ELECTION)
     assert not is_dismissed_by_voter(net)
 
 
-def test_a_follower_behind_its_leaders_commit_index_dismisses_nobody(net):
+def test_follower_behind_the_leaders_commit_index_sends_no_removal_notice(net):
     add_again_without_voter(net)
     net.cut = {OLD}
     net.heartbeat(NEW)
@@ -72,7 +75,7 @@ def test_a_follower_behind_its_leaders_commit_index_dismisses_nobody(net):
     assert not is_dismissed_by_voter(net)
 
 
-def test_a_follower_that_is_offered_a_snapshot_dismisses_nobody(net):
+def test_follower_with_a_pending_snapshot_offer_sends_no_removal_notice(net):
     add_again_without_voter(net)
     leader = net.rafts[NEW]
     offer = net.message(SNAPSHOT, leader.term, index=leader.commit, log_term=leader.term, commit=leader.commit)
@@ -81,14 +84,14 @@ def test_a_follower_that_is_offered_a_snapshot_dismisses_nobody(net):
     assert not is_dismissed_by_voter(net)
 
 
-def test_a_follower_dismisses_nobody_until_a_new_leader_has_committed(net):
+def test_follower_sends_no_removal_notice_until_a_new_leader_has_committed(net):
     """Until then, even the leader's commit index may be too low."""
     voter = net.rafts[VOTER]
     net.append(VOTER, OTHER_VOTER, voter.term + 1, (voter.commit, voter.term), [], commit=voter.commit)
     assert not is_dismissed_by_voter(net)
 
 
-def test_a_lagging_follower_does_not_dismiss_an_id_that_was_added_again(net):
+def test_lagging_follower_sends_no_removal_notice_to_a_replica_that_was_added_again(net):
     """VOTER believes that it is up to date.  Only the newer log of OLD shows that it is not."""
     net.cut = {VOTER}
     change(net, NEW, (OLD, VOTER, OTHER_VOTER, NEW))
@@ -101,7 +104,7 @@ def test_a_lagging_follower_does_not_dismiss_an_id_that_was_added_again(net):
     assert not net.rafts[VOTER].quiesced
 
 
-def test_a_removal_that_is_not_committed_dismisses_nobody(core):
+def test_uncommitted_removal_causes_no_removal_notice(core):
     net = Net(core, 3)
     net.elect(OTHER_VOTER)
     net.cut = {OLD}
@@ -115,7 +118,7 @@ def test_a_removal_that_is_not_committed_dismisses_nobody(core):
     assert not is_dismissed_by_voter(net)
 
 
-def test_an_entry_that_adds_a_replica_again_cancels_an_earlier_notice(core):
+def test_entry_that_adds_a_replica_again_cancels_an_earlier_removal_notice(core):
     """Both appends can arrive in one iteration of the event loop, before the node has stopped."""
     net = Net(core, 3)
     log = core.Log(0, 0, 0)
@@ -129,7 +132,9 @@ def test_an_entry_that_adds_a_replica_again_cancels_an_earlier_notice(core):
 
 
 @pytest.mark.parametrize(("term_offset", "index_offset", "is_dismissed"), [(0, 0, True), (0, 1, False), (-1, 9, True)])
-def test_logs_are_compared_by_term_and_then_by_index(net, term_offset, index_offset, is_dismissed):
+def test_removal_notice_is_sent_only_if_the_candidates_log_is_not_newer_by_term_and_index(
+    net, term_offset, index_offset, is_dismissed
+):
     """A longer log of an older term has only entries that were never committed."""
     voter = net.rafts[VOTER]
     last = {"log_term": voter.term + term_offset, "index": voter.commit + index_offset}
@@ -137,7 +142,7 @@ def test_logs_are_compared_by_term_and_then_by_index(net, term_offset, index_off
     assert is_dismissed_by_voter(net) == is_dismissed
 
 
-def test_a_learner_dismisses_nobody(net):
+def test_learner_sends_no_removal_notice(net):
     change(net, NEW, (OTHER_VOTER, NEW), learners=(VOTER,))
     net.heartbeat(NEW)
     net.deliver()

@@ -1,7 +1,7 @@
-"""The rules, property by property, and a storm over them.
+"""Tests for the `Raft` class, one property at a time, and under the random faults of storm.py.
 
-Bugs that shipped elsewhere are in test_known_bugs.py.  Here stand the defects of little_raft
-that none of those covers, and what raft.py promises in its own docstrings.
+Bugs that shipped elsewhere are in test_known_bugs.py, whose bug numbers some docstrings cite.  This file covers the
+remaining defects of little_raft, and the promises in raft.py's docstrings.  `Net` and `Disk` are described in rules.py.
 """
 
 from __future__ import annotations
@@ -93,8 +93,8 @@ def test_fewer_than_a_majority_neither_elect_nor_commit(core: Any, size: int, ne
     assert leader.commit == committed + 1
 
 
-def test_half_of_the_votes_of_an_election_proper_elect_nobody(core: Any) -> None:
-    """The same, after a pre-vote that a majority granted."""
+def test_candidate_with_exactly_half_of_the_votes_is_not_elected(core: Any) -> None:
+    """A majority has granted the pre-vote, so this tests the count of the real votes."""
     net = Net(core, 4)
     net.campaign(1)
     net.deliver(_kinds(PRE_VOTE, PRE_VOTE_RESPONSE))
@@ -108,7 +108,7 @@ def test_half_of_the_votes_of_an_election_proper_elect_nobody(core: Any) -> None
 # -------------------------------------------------------- terms and elections
 
 
-def test_entries_of_a_newer_term_are_safe_from_a_stale_leader(core: Any) -> None:
+def test_stale_leader_cannot_truncate_entries_of_a_newer_term(core: Any) -> None:
     """little_raft's follower stays in its old term, so that the old leader can still truncate."""
     net = Net(core, 3)
     net.append(1, source=2, term=1, previous=(0, 0), terms=[1, 1])
@@ -128,8 +128,8 @@ def test_a_leader_that_meets_a_higher_term_steps_down(core: Any, kind: int) -> N
     assert leader.role == FOLLOWER and leader.term == net.disks[1].term == 2
 
 
-def test_a_stale_vote_request_is_refused_once_and_spends_no_vote(core: Any) -> None:
-    """little_raft refuses it, and goes on to grant it."""
+def test_stale_vote_request_is_refused_and_does_not_use_up_the_vote(core: Any) -> None:
+    """little_raft refuses such a request, and then also grants it."""
     net = Net(core, 3, {1: Disk(core, term=5)})
     answers = net.step(1, 2, net.message(VOTE, 4, index=9, log_term=4))
     assert [(answer.flag, answer.term) for answer in answers] == [(False, 5)]
@@ -138,7 +138,7 @@ def test_a_stale_vote_request_is_refused_once_and_spends_no_vote(core: Any) -> N
 
 
 def test_a_replica_that_hears_its_leader_ignores_candidates(core: Any) -> None:
-    """Ongaro 2014 §4.2.3: not even their term is adopted; once the leader is silent, it is."""
+    """Ongaro 2014 §4.2.3: the replica does not even adopt a candidate's term, until the leader is silent."""
     net = Net(core, 3)
     net.elect(1)
     net.deliver()
@@ -152,7 +152,7 @@ def test_a_replica_that_hears_its_leader_ignores_candidates(core: Any) -> None:
 
 
 @pytest.mark.parametrize("granted", [True, False])
-def test_a_voter_is_the_same_after_a_pre_vote(core: Any, granted: bool) -> None:
+def test_pre_vote_request_does_not_change_the_voters_state(core: Any, granted: bool) -> None:
     net = Net(core, 3, {1: Disk(core, [1, 1], vote=3)})
     raft = net.rafts[1]
     before = (*_state(raft), raft.leader, raft.deadline(), raft.contact)
@@ -181,8 +181,8 @@ def test_an_isolated_replica_does_not_raise_its_term(core: Any) -> None:
 # ----------------------------------------------------------------- durability
 
 
-def test_nothing_that_depends_on_a_write_leaves_before_it(core: Any) -> None:
-    """Vote requests, grants and acknowledgements, each in turn."""
+def test_vote_requests_votes_and_acknowledgements_are_sent_only_after_the_disk_write(core: Any) -> None:
+    """Each of the three kinds of message is checked in turn."""
     net = Net(core, 3)
     net.slow = {1, 2}
     net.campaign(1)
@@ -200,7 +200,7 @@ def test_nothing_that_depends_on_a_write_leaves_before_it(core: Any) -> None:
 
 
 @pytest.mark.parametrize("context", [0, 1], ids=["heartbeat", "read round"])
-def test_an_answer_that_is_due_during_a_write_claims_nothing_of_it(core: Any, context: int) -> None:
+def test_append_response_during_a_disk_write_acknowledges_only_durable_entries(core: Any, context: int) -> None:
     net = Net(core, 3)
     net.slow = {1}
     net.append(1, source=2, term=1, previous=(0, 0), terms=[1])
@@ -211,7 +211,7 @@ def test_an_answer_that_is_due_during_a_write_claims_nothing_of_it(core: Any, co
     assert net.sync(1)[-1].index == 3
 
 
-def test_a_leader_counts_itself_only_when_its_own_disk_has_it(core: Any) -> None:
+def test_leader_counts_itself_toward_the_quorum_only_once_the_entry_is_on_its_disk(core: Any) -> None:
     net = Net(core, 4)
     leader = net.elect(1)
     net.deliver()
@@ -224,7 +224,7 @@ def test_a_leader_counts_itself_only_when_its_own_disk_has_it(core: Any) -> None
     assert leader.commit == 2
 
 
-def test_others_may_commit_what_the_leader_has_not_written_but_it_applies_nothing(core: Any) -> None:
+def test_leader_can_commit_but_not_apply_an_entry_that_is_not_yet_on_its_disk(core: Any) -> None:
     """Ongaro 2014 §10.2.1; a snapshot could otherwise outrun the log on the disk."""
     net = Net(core, 3)
     leader = net.elect(1)
@@ -237,8 +237,8 @@ def test_others_may_commit_what_the_leader_has_not_written_but_it_applies_nothin
     assert leader.applicable() == 2
 
 
-def test_a_completion_counts_only_what_was_not_replaced_meanwhile(core: Any) -> None:
-    """Several truncations at different depths while one write is under way."""
+def test_completed_disk_write_marks_as_stable_only_entries_not_truncated_meanwhile(core: Any) -> None:
+    """The log is truncated several times, at different indexes, during one disk write."""
     net = Net(core, 5, {1: Disk(core, [1])})
     net.slow = {1}
     net.append(1, source=2, term=1, previous=(1, 1), terms=[1, 1, 1, 1])
@@ -246,14 +246,14 @@ def test_a_completion_counts_only_what_was_not_replaced_meanwhile(core: Any) -> 
     net.append(1, source=4, term=3, previous=(2, 1), terms=[3])
     net.append(1, source=5, term=4, previous=(2, 1), terms=[4, 4, 4])
     net.sync(1)
-    assert net.rafts[1].stable == 2  # Of the five that were written, two are still the log's.
+    assert net.rafts[1].stable == 2  # Of the five entries written, two are still in the log.
     assert [net.rafts[1].log.checksum_at(i) == net.disks[1].log.checksum_at(i) for i in (1, 2)] == [True, True]
     net.sync(1)
     assert net.rafts[1].stable == 5
     assert net.disks[1].log.last_term == 4 and net.disks[1].log.last_index == 5
 
 
-def test_a_write_of_an_older_term_releases_nothing_of_the_newer(core: Any) -> None:
+def test_vote_of_a_newer_term_is_not_sent_when_the_write_of_an_older_term_completes(core: Any) -> None:
     net = Net(core, 3)
     net.slow = {1}
     net.step(1, 2, net.message(VOTE, 1))
@@ -262,7 +262,7 @@ def test_a_write_of_an_older_term_releases_nothing_of_the_newer(core: Any) -> No
     assert [(message.peer, message.term, message.flag) for message in net.sync(1)] == [(3, 2, True)]
 
 
-def test_two_completions_of_one_write_are_refused(core: Any) -> None:
+def test_persisted_raises_invariant_violated_if_no_write_is_in_progress(core: Any) -> None:
     with pytest.raises(InvariantViolated, match="no write is under way"):
         Net(core, 3).rafts[1].persisted()
 
@@ -270,7 +270,7 @@ def test_two_completions_of_one_write_are_refused(core: Any) -> None:
 # ------------------------------------------------------------------ following
 
 
-def test_a_conflict_behind_a_compacted_log_is_truncated_where_it_is(core: Any) -> None:
+def test_conflict_in_a_compacted_log_is_truncated_at_the_correct_index(core: Any) -> None:
     """little_raft truncates its vector at the global index, keeps the conflicting tail, and reports success."""
     net = Net(core, 3)
     net.append(1, source=2, term=1, previous=(0, 0), terms=[1] * 8, commit=5)
@@ -282,7 +282,7 @@ def test_a_conflict_behind_a_compacted_log_is_truncated_where_it_is(core: Any) -
     assert net.boot(1).log.last_index == 7
 
 
-def test_what_is_replaced_is_reported_once(core: Any) -> None:
+def test_ready_reports_truncated_entries_exactly_once(core: Any) -> None:
     net = Net(core, 3, {1: Disk(core, [1, 1, 1])})
     raft = net.rafts[1]
     log = core.Log(1, 1, raft.log.checksum_at(1))
@@ -293,8 +293,8 @@ def test_what_is_replaced_is_reported_once(core: Any) -> None:
     assert not raft.ready().truncated
 
 
-def test_entries_with_a_configuration_that_cannot_be_read_are_not_taken(core: Any) -> None:
-    """A member of a later version may know more; whoever acknowledged its entries could not start from them again."""
+def test_append_with_a_configuration_of_a_newer_format_is_rejected_entirely(core: Any) -> None:
+    """A newer release may write it.  A replica that acknowledged such an entry could not restart from its log."""
     net = Net(core, 3)
     net.append(1, source=2, term=1, previous=(0, 0), terms=[1], commit=1)
     before = core.Configuration((1, 2, 3))
@@ -323,7 +323,9 @@ def test_entries_with_a_configuration_that_cannot_be_read_are_not_taken(core: An
         codec.encode([[1], [], [], [], [], [], b"short"]),
     ],
 )
-def test_an_entry_that_holds_no_configuration_changes_no_members_on_any_replica(core: Any, garbage: bytes) -> None:
+def test_configuration_entry_with_a_garbage_payload_changes_no_members_on_any_replica(
+    core: Any, garbage: bytes
+) -> None:
     net = Net(core, 3)
     net.elect(1)
     before = net.rafts[1].configuration
@@ -337,7 +339,7 @@ def test_an_entry_that_holds_no_configuration_changes_no_members_on_any_replica(
         assert net.boot(id).configuration == before
 
 
-def test_a_configuration_is_forgotten_with_the_entries_that_are_not_taken(core: Any) -> None:
+def test_valid_configuration_in_a_rejected_append_does_not_take_effect(core: Any) -> None:
     net = Net(core, 3)
     net.append(1, source=2, term=1, previous=(0, 0), terms=[1], commit=1)
     log = core.Log(1, 1, net.rafts[1].log.checksum_at(1))
@@ -350,7 +352,7 @@ def test_a_configuration_is_forgotten_with_the_entries_that_are_not_taken(core: 
 
 
 @pytest.mark.parametrize("kind", [APPEND_RESPONSE, VOTE_RESPONSE, PRE_VOTE_RESPONSE, APPEND, SNAPSHOT])
-def test_one_message_does_not_use_up_the_terms(core: Any, kind: int) -> None:
+def test_message_with_a_huge_term_raises_the_term_by_a_bounded_step(core: Any, kind: int) -> None:
     """A forged acknowledgement of term 2^63 - 3 left no term for an election."""
     net = Net(core, 3)
     leader = net.elect(1)
@@ -365,7 +367,7 @@ def test_one_message_does_not_use_up_the_terms(core: Any, kind: int) -> None:
     assert {raft.term for raft in net.rafts.values()} == {leader.term}
 
 
-def test_nodes_whose_terms_are_far_apart_reach_the_highest_in_steps(core: Any) -> None:
+def test_nodes_whose_terms_are_far_apart_converge_on_one_term_and_elect_a_leader(core: Any) -> None:
     net = Net(core, 3)
     net.elect(1)
     for steps, id in ((5, 2), (3, 3)):
@@ -380,7 +382,7 @@ def test_nodes_whose_terms_are_far_apart_reach_the_highest_in_steps(core: Any) -
     assert [raft.role for raft in net.rafts.values()].count(LEADER) == 1
 
 
-def test_a_restart_from_a_compacted_log_begins_at_its_base(core: Any) -> None:
+def test_restart_from_a_compacted_log_starts_with_the_commit_index_at_the_snapshot(core: Any) -> None:
     """little_raft begins at 0 and underflows when it first applies."""
     net = Net(core, 1, {1: Disk(core, [1, 1, 2])})
     net.disks[1].log.compact(2)
@@ -389,12 +391,12 @@ def test_a_restart_from_a_compacted_log_begins_at_its_base(core: Any) -> None:
     assert net.elect(1).commit == 4
 
 
-def test_what_would_replace_a_committed_entry_stops_the_replica(core: Any) -> None:
+def test_append_cannot_replace_committed_entries_and_two_leaders_in_a_term_raise_an_error(core: Any) -> None:
     net = Net(core, 3)
     net.append(1, source=2, term=1, previous=(0, 0), terms=[1, 1], commit=2)
     before = net.terms(1)
     net.append(1, source=3, term=2, previous=(1, 1), terms=[2])
-    assert net.terms(1) == before  # Below the commit index nothing is even looked at.
+    assert net.terms(1) == before  # Entries up to the commit index are not even compared.
     with pytest.raises(InvariantViolated, match="two leaders"):
         net.append(1, source=2, term=2, previous=(2, 1), terms=[2])
 
@@ -402,14 +404,14 @@ def test_what_would_replace_a_committed_entry_stops_the_replica(core: Any) -> No
 # ------------------------------------------------------------------ snapshots
 
 
-def test_an_installed_snapshot_never_takes_a_term_or_vote_back(core: Any) -> None:
+def test_installing_a_snapshot_keeps_the_current_term_and_vote(core: Any) -> None:
     """little_raft sets its term to that of the snapshot, and votes again in terms it has voted in."""
     net = Net(core, 3, {1: Disk(core, [1], term=7, vote=2)})
     net.step(1, 2, net.message(SNAPSHOT, 7, index=5, log_term=3, hint=77, data=b"state"))
     assert (net.rafts[1].term, net.rafts[1].vote) == (net.disks[1].term, net.disks[1].vote) == (7, 2)
 
 
-def test_a_snapshot_is_acknowledged_when_it_is_on_the_disk(core: Any) -> None:
+def test_snapshot_is_acknowledged_only_once_it_is_on_disk(core: Any) -> None:
     net = Net(core, 3)
     net.slow = {1}
     first = net.step(1, 2, net.message(SNAPSHOT, 1, index=5, log_term=1, hint=77, data=b"state"))
@@ -419,7 +421,7 @@ def test_a_snapshot_is_acknowledged_when_it_is_on_the_disk(core: Any) -> None:
     assert net.rafts[1].applicable() == 5
 
 
-def test_a_snapshot_that_is_delivered_again_installs_nothing_again(core: Any) -> None:
+def test_duplicate_snapshot_message_is_acknowledged_but_not_installed_again(core: Any) -> None:
     net = Net(core, 3)
     snapshot = {"index": 5, "log_term": 1, "hint": 77, "data": b"state"}
     net.step(1, 2, net.message(SNAPSHOT, 1, **snapshot))
@@ -430,7 +432,7 @@ def test_a_snapshot_that_is_delivered_again_installs_nothing_again(core: Any) ->
     assert _state(net.rafts[1]) == before and net.rafts[1].installing is None
 
 
-def test_match_stays_below_next_while_a_snapshot_is_on_its_way(core: Any) -> None:
+def test_match_index_stays_below_next_index_while_a_snapshot_is_in_flight(core: Any) -> None:
     """32: an acknowledgement of earlier entries comes after the leader turned to a snapshot (storm, seed 73)."""
     net = Net(core, 3)
     leader = net.elect(1)
@@ -454,11 +456,13 @@ def test_match_stays_below_next_while_a_snapshot_is_on_its_way(core: Any) -> Non
 @pytest.mark.parametrize(
     ("own", "follower"),
     [
-        ([1] * 10 + [4] * 400, [1] * 10 + [2] * 300 + [3] * 300),  # The leader skips its own later term …
-        ([1] * 10 + [2] * 400 + [5], [1] * 10 + [3] * 300),  # … the follower its own.
+        ([1] * 10 + [4] * 400, [1] * 10 + [2] * 300 + [3] * 300),  # The leader skips its later term …
+        ([1] * 10 + [2] * 400 + [5], [1] * 10 + [3] * 300),  # … and here the follower skips its later term.
     ],
 )
-def test_a_diverged_follower_is_found_in_a_few_messages(core: Any, own: list[int], follower: list[int]) -> None:
+def test_leader_finds_where_a_followers_log_diverges_within_a_few_rejections(
+    core: Any, own: list[int], follower: list[int]
+) -> None:
     """Ongaro 2014 §3.5: a rejection skips a whole term, not one entry."""
     net = Net(core, 3, {1: Disk(core, own), 2: Disk(core, own), 3: Disk(core, follower)})
     net.cut = {3}
@@ -479,7 +483,7 @@ def test_a_diverged_follower_is_found_in_a_few_messages(core: Any, own: list[int
     assert leader.progress[3].match == leader.log.last_index
 
 
-def test_no_more_than_the_window_is_under_way(core: Any) -> None:
+def test_window_bytes_and_max_append_bytes_limit_the_entries_in_flight(core: Any) -> None:
     net = Net(core, 3, max_append_bytes=200, window_bytes=1_000)
     leader = net.elect(1)
     net.deliver()
@@ -492,8 +496,8 @@ def test_no_more_than_the_window_is_under_way(core: Any) -> None:
     assert leader.progress[2].match == leader.log.last_index
 
 
-def test_no_more_appends_than_the_window_has_are_under_way(core: Any) -> None:
-    """Also when an earlier one was lost and everything is sent again."""
+def test_window_appends_limits_the_number_of_appends_in_flight(core: Any) -> None:
+    """The limit also holds when an append was lost and everything is resent."""
     net = Net(core, 3, window_appends=3)
     leader = net.elect(1)
     net.deliver()
@@ -513,7 +517,7 @@ def test_no_more_appends_than_the_window_has_are_under_way(core: Any) -> None:
     assert leader.progress[2].match == leader.commit == leader.log.last_index == 21
 
 
-def test_an_entry_larger_than_a_message_travels_alone(core: Any) -> None:
+def test_entry_larger_than_max_append_bytes_is_still_replicated(core: Any) -> None:
     net = Net(core, 3, max_append_bytes=10, window_bytes=10)
     leader = net.elect(1)
     _proposed(net, leader, 2, b"z" * 5_000)
@@ -521,7 +525,7 @@ def test_an_entry_larger_than_a_message_travels_alone(core: Any) -> None:
     assert net.rafts[2].log.last_index == net.rafts[3].log.last_index == leader.commit == 3
 
 
-def test_lost_frames_are_recovered_by_heartbeats(core: Any) -> None:
+def test_lost_appends_are_resent_after_a_heartbeat(core: Any) -> None:
     net = Net(core, 3)
     leader = net.elect(1)
     net.deliver()
@@ -563,7 +567,7 @@ def test_a_silent_peer_is_sent_heartbeats_only(core: Any) -> None:
 
 
 def test_reads_fail_when_their_leader_steps_down(core: Any) -> None:
-    """30: whether their round has begun or not."""
+    """30: both a read whose confirmation round has started and one that still waits must fail."""
     net = Net(core, 3)
     leader = net.elect(1)
     net.deliver()
@@ -589,7 +593,7 @@ def test_a_deposed_leader_answers_no_read(core: Any) -> None:
     new = net.elect(2)
     _proposed(net, new, 1)
     net.deliver()
-    assert old.role == LEADER and new.commit > old.commit  # It does not know yet.
+    assert old.role == LEADER and new.commit > old.commit  # The old leader does not know yet.
     old.read("stale")
     assert not old.ready().reads
     net.cut = set()
@@ -599,7 +603,7 @@ def test_a_deposed_leader_answers_no_read(core: Any) -> None:
     assert old.ready().failed_reads == ["stale"]
 
 
-def test_an_answer_of_an_older_term_confirms_no_round(core: Any) -> None:
+def test_append_response_of_an_older_term_does_not_confirm_a_read(core: Any) -> None:
     """Rounds begin at 1 in every term."""
     net = Net(core, 3)
     net.elect(1)
@@ -615,14 +619,14 @@ def test_an_answer_of_an_older_term_confirms_no_round(core: Any) -> None:
     assert not leader.ready().reads
 
 
-def test_a_read_waits_for_no_disk(core: Any) -> None:
+def test_read_is_confirmed_without_waiting_for_the_followers_disk_writes(core: Any) -> None:
     net = Net(core, 3)
     leader = net.elect(1)
     net.deliver()
     net.slow = {2, 3}
     leader.propose(TRANSITION, b"x")
     leader.read("r")
-    sent = leader.ready().messages  # The round travels with the entry, which takes its time on their disks.
+    sent = leader.ready().messages  # The read round shares a message with the entry, which is slow to write.
     assert all(message.data and message.context for message in sent)
     answers: list[Any] = []
     for message in sent:
@@ -647,7 +651,7 @@ def test_a_read_waits_for_no_disk(core: Any) -> None:
         ({"kind": APPEND, "term": 2, "index": 2, "log_term": 2, "data": bytes(25)}, MalformedBlock),
     ],
 )
-def test_garbage_is_refused_and_leaves_no_trace_in_the_log(
+def test_malformed_message_raises_and_leaves_the_replica_unchanged(
     core: Any, fields: dict[str, Any], error: type[Exception]
 ) -> None:
     net = Net(core, 3, {1: Disk(core, [1, 2], vote=3)})
@@ -659,7 +663,7 @@ def test_garbage_is_refused_and_leaves_no_trace_in_the_log(
 
 
 @pytest.mark.parametrize(("index", "hint"), [(99, 99), (0, 99), (1, 0)])
-def test_an_acknowledgement_of_what_was_never_sent_is_refused(core: Any, index: int, hint: int) -> None:
+def test_acknowledgement_with_impossible_indexes_raises_malformed_message(core: Any, index: int, hint: int) -> None:
     net = Net(core, 3)
     leader = net.elect(1)
     before = (_state(leader), repr(leader.progress[2]))
@@ -668,7 +672,7 @@ def test_an_acknowledgement_of_what_was_never_sent_is_refused(core: Any, index: 
     assert (_state(leader), repr(leader.progress[2])) == before
 
 
-def test_strangers_count_for_nothing(core: Any) -> None:
+def test_votes_and_acknowledgements_from_non_members_are_ignored(core: Any) -> None:
     net = Net(core, 3)
     net.campaign(1)
     net.step(1, 9, net.message(PRE_VOTE_RESPONSE, 1, flag=True))
@@ -689,16 +693,18 @@ BLOCKS = [range(10), *(pytest.param(range(start, start + 10), marks=pytest.mark.
 
 @pytest.mark.sim
 @pytest.mark.parametrize("seeds", BLOCKS, ids=lambda seeds: f"{seeds.start}-{seeds.stop - 1}")
-def test_no_storm_breaks_an_invariant_and_both_cores_go_through_it_alike(seeds: range, both_cores: Any) -> None:
-    """`python tests/proof/storm.py --start SEED --seeds 1` replays one."""
+def test_random_fault_storm_violates_no_invariant_and_runs_identically_on_both_cores(
+    seeds: range, both_cores: Any
+) -> None:
+    """To replay a seed, run `python tests/proof/storm.py --start SEED --seeds 1`."""
     for seed in seeds:
         python, cython = (Storm(each, seed).run(3_000) for each in both_cores)
         assert (python.digest, python.highest) == (cython.digest, cython.highest), f"seed {seed}"
 
 
 @pytest.mark.slow
-def test_a_storm_is_one() -> None:
-    """Most events do something: there are leaders, commits, reads and snapshots in it.  Both cores see the same."""
+def test_random_fault_storm_exercises_elections_commits_reads_and_snapshots() -> None:
+    """One core suffices, since the previous test shows that both run a seed identically."""
     storms = [Storm(load_core(chosen_core.name), seed).run(3_000) for seed in range(10)]
     assert sum(storm.highest for storm in storms) > 200
     assert sum(len(storm.leaders) for storm in storms) > 50
@@ -709,8 +715,8 @@ def test_a_storm_is_one() -> None:
 # ------------------------------------------------------------------ what ends with a term, or begins with a commit
 
 
-def test_a_lease_ends_with_the_term_in_which_it_was_held(core: Any) -> None:
-    """Another led meanwhile: who leads again within the lease has to ask a quorum before it answers."""
+def test_leader_lease_does_not_carry_over_to_a_later_term(core: Any) -> None:
+    """Another node led in between, so a leader that is reelected within its old lease must ask a quorum for reads."""
     net = Net(core, 3, lease=450_000)
     first = net.elect(1)
     net.heartbeat(1)
@@ -718,7 +724,7 @@ def test_a_lease_ends_with_the_term_in_which_it_was_held(core: Any) -> None:
     first.read("a round", lease=True)
     net.pump(1)
     net.deliver()
-    for target in (2, 1):  # At once, so that the lease would not be over.
+    for target in (2, 1):  # No time passes, so the old lease would still be valid.
         source = 3 - target
         net.rafts[source].set_time(net.now)
         net.rafts[source].transfer(target)
@@ -729,8 +735,8 @@ def test_a_lease_ends_with_the_term_in_which_it_was_held(core: Any) -> None:
     assert [request for request, _ in first.ready(False).reads] == []
 
 
-def test_a_removal_is_obeyed_once_it_is_committed_and_not_before(core: Any) -> None:
-    """It may be rolled back yet."""
+def test_replica_counts_as_removed_only_once_its_removal_is_committed(core: Any) -> None:
+    """Until then, the removal may still be rolled back."""
     net = Net(core, 3)
     log = core.Log(0, 0, 0)
     log.append(1, CONFIGURATION, core.Configuration((1, 2)).encode())
@@ -741,16 +747,16 @@ def test_a_removal_is_obeyed_once_it_is_committed_and_not_before(core: Any) -> N
     assert net.rafts[3].removed
 
 
-def test_what_an_earlier_leader_verified_is_not_acknowledged_to_the_next(core: Any) -> None:
-    """Its log may go on otherwise (Ongaro 2014, figure 3.1)."""
+def test_follower_does_not_acknowledge_to_a_new_leader_entries_matched_only_with_the_old_one(core: Any) -> None:
+    """The new leader's log may continue differently (Ongaro 2014, figure 3.1)."""
     net = Net(core, 3)
     net.append(3, 1, 1, (0, 0), [1, 1, 1, 1])
     answer = net.append(3, 2, 2, (2, 1), [])
     assert (answer.kind, bool(answer.flag), answer.index) == (APPEND_RESPONSE, True, 2)
 
 
-def test_in_a_joint_phase_a_leaving_voter_is_known_by_its_directory(core: Any) -> None:
-    """An answer of another disk counts for nothing as long as the member has a vote."""
+def test_joint_configuration_keeps_the_directory_id_of_a_leaving_voter(core: Any) -> None:
+    """While the member can still vote, responses from a different data directory must not count."""
     directories = {id: bytes([id]) * 16 for id in (1, 2, 3)}
     before = core.Configuration((1, 2, 3), directory_ids=directories)
     joint = before.enter_joint(core.Configuration((1, 2), directory_ids={1: directories[1], 2: directories[2]}))
@@ -762,7 +768,7 @@ def test_in_a_joint_phase_a_leaving_voter_is_known_by_its_directory(core: Any) -
 
 
 def damaged(core: Any, good: int) -> Net:
-    """Three replicas with entries 1 to 6 committed by 1 and 2; then 2 starts with the first `good` of them only."""
+    """Return three replicas, of which 1 and 2 committed entries 1 to 6.  Replica 2 has kept only the first `good`."""
     net = Net(core, 3)
     leader = net.elect(1)
     net.cut = {3}
@@ -778,10 +784,10 @@ def damaged(core: Any, good: int) -> Net:
     return net
 
 
-def test_a_replica_that_repairs_its_log_elects_nobody_who_lacks_what_it_acknowledged(core: Any) -> None:
+def test_repairing_replica_does_not_help_elect_a_leader_that_lacks_its_lost_entries(core: Any) -> None:
     """The leader is gone, and the third replica never had the entries: no quorum may form without them."""
     net = damaged(core, good=2)
-    net.append(2, 1, net.rafts[1].term, (2, 1), [], commit=2)  # It hears that what it still has is committed.
+    net.append(2, 1, net.rafts[1].term, (2, 1), [], commit=2)  # It learns that its remaining entries are committed.
     assert net.rafts[2].applicable() == 2
     net.cut = {1}
     for id in (3, 2, 3, 2):
@@ -791,7 +797,7 @@ def test_a_replica_that_repairs_its_log_elects_nobody_who_lacks_what_it_acknowle
 
 
 @pytest.mark.parametrize("good", [0, 2, 5])
-def test_a_replica_that_repairs_its_log_gets_it_from_the_leader_and_votes_again(core: Any, good: int) -> None:
+def test_repairing_replica_gets_its_lost_entries_from_the_leader_and_can_be_elected(core: Any, good: int) -> None:
     net = damaged(core, good)
     for _ in range(4):
         net.heartbeat(1)
@@ -803,8 +809,8 @@ def test_a_replica_that_repairs_its_log_gets_it_from_the_leader_and_votes_again(
     assert net.elect(2).log.last_index == 7
 
 
-def test_a_repaired_replica_votes_before_it_hears_that_its_log_is_committed(core: Any) -> None:
-    """The leader, which may need this vote, is gone before it can say so; the disk may not know the end either."""
+def test_repaired_replica_votes_before_it_learns_that_the_restored_entries_are_committed(core: Any) -> None:
+    """The leader may need this vote, but stops before it reports the commit.  The repair may also still be on disk."""
     net = damaged(core, good=2)
     leader = net.rafts[1]
     rest = leader.log.slice(3, 7)
@@ -817,8 +823,8 @@ def test_a_repaired_replica_votes_before_it_hears_that_its_log_is_committed(core
     assert net.elect(1).log.last_index == 7
 
 
-def test_a_repair_ends_with_an_entry_of_a_later_term_where_the_bound_is_never_reached(core: Any) -> None:
-    """What was acknowledged and never committed may be gone for good."""
+def test_log_repair_ends_at_an_entry_of_a_later_term_even_below_the_lost_index(core: Any) -> None:
+    """Entries that were acknowledged but never committed may be lost for good, so the log may stay shorter."""
     net = Net(core, 3, {id: Disk(core, [1, 1]) for id in (1, 2, 3)})
     net.rafts[2].repair(9, 1)
     net.elect(1)
@@ -828,8 +834,8 @@ def test_a_repair_ends_with_an_entry_of_a_later_term_where_the_bound_is_never_re
     assert net.rafts[1].commit == 3 and net.rafts[2].repairing == 0
 
 
-def test_a_member_that_learns_of_its_committed_removal_stops_without_another_message(core: Any) -> None:
-    """It campaigns no more, so a later leader would never tell it."""
+def test_member_marks_itself_removed_as_soon_as_it_learns_that_its_removal_is_committed(core: Any) -> None:
+    """The member no longer campaigns, so a later leader would never notify it."""
     net = Net(core, 3)
     leader, leaving = net.elect(1), net.rafts[3]
     net.deliver()

@@ -1,44 +1,44 @@
-"""Stories of the protocol as scripts, scenarios/*.txt, each with the output that it must give on both cores.
+"""Runs the Raft scenarios in scenarios/*.txt on both cores.  Each script includes its expected output.
 
-A line at the margin is a command; the indented lines below it are what it must print; `#` begins a comment.  After a
-change of the rules, or for a new script, let the outputs be written anew, and read the difference before you commit:
+An unindented line is a command, the indented lines below it are its expected output, and `#` starts a comment.  After
+changing the Raft rules or adding a script, regenerate the outputs, and review the diff before you commit:
 
     RAFTPLUG_REWRITE_SCENARIOS=1 pytest tests/proof/test_scenarios.py
 
-Commands, where N, FROM and TO are replicas (`*` is any) and KIND is a kind of message, as the outputs name it:
+In the commands, N, FROM and TO are replicas (`*` is any), and KIND is a message type as the outputs spell it:
 
     nodes COUNT [NAME=VALUE…]    start replicas 1 to COUNT; NAME is one of MEMBERS (1,2,3), or
-                                 max_append_bytes, window_bytes, window_appends; who is named nowhere knows no
-                                 members, like a node that waits to join
-    disk N TERMS [term=T] [vote=V]   start N anew from a disk whose entries have these terms (`-`: none)
-                                 repair=B: it had acknowledged entries up to B, and its log was damaged
-    draw N 250ms                 what N's random source gives: its election timeout is 500 ms more
-    wait 100ms                   let time pass
-    tick N                       let N look at the clock
-    campaign N                   let N's election timer run out, and nobody else's
+                                 max_append_bytes, window_bytes, window_appends; a replica in none of the MEMBERS
+                                 knows no members, like a node that waits to join
+    disk N TERMS [term=T] [vote=V]   restart N from a disk whose entries have these terms (`-`: none)
+                                 repair=B: it had acknowledged entries up to B, and its log was corrupted
+    draw N 250ms                 set N's random delay: its election timeout is this plus 500 ms
+    wait 100ms                   advance the clock
+    tick N                       call N's `tick` with the current time
+    campaign N                   let only N's election timer expire
     heartbeat N                  wait 100ms, tick N
-    lead N COUNT                 COUNT heartbeats of N, each delivered with all that it causes
-    deliver [FROM TO] [KIND…]    deliver what is in flight and what that causes, until nothing of the kind is left
-    next FROM TO [KIND…]         deliver the oldest one only
-    drop, repeat, reverse FROM TO [KIND…]   lose what is in flight; send the oldest once more; turn the order round
-    cut N…, heal N…              lose what is sent from or to N from now on; no longer
-    slow N, sync N, fast N       N's disk takes its time; its write is durable now; it is quick again
-    look N                       take what is ready but write nothing
-    crash N, restart N           lose what is not on disk; start from it
-    propose N PAYLOAD…           (x*100 is a hundred of x)        read N REQUEST        resign N        resume N COMMIT
+    lead N COUNT                 COUNT times: heartbeat N, deliver
+    deliver [FROM TO] [KIND…]    deliver matching messages, including those that this causes, until none is left
+    next FROM TO [KIND…]         deliver only the oldest matching message
+    drop, repeat, reverse FROM TO [KIND…]   lose the matching messages; duplicate the oldest; reverse their order
+    cut N…, heal N…              lose all messages from or to N from now on; stop losing them
+    slow N, sync N, fast N       hold N's disk writes; complete the pending write; stop holding them
+    look N                       call N's `ready` without allowing a write
+    crash N, restart N           lose everything that is not on disk; start from the disk
+    propose N PAYLOAD…           (x*100 is x repeated 100 times)   read N REQUEST        resign N        resume N COMMIT
     change N voters=… [learners=…] [joining=…] [witnesses=…]   change the members to these
-    transfer N TO|-              hand leadership over; `-` is to whoever is closest
-    rest N, wake N, lost N       N goes quiet, if it is idle; wakes; wakes since its leader's node is lost
-    snapshot N INDEX [keep=K]    a snapshot of N up to INDEX is durable
-    forge FROM TO KIND NAME=VALUE…   hand TO a message made by hand (KIND may be a number); entries=1,1,2 are terms,
-                                 damage=1 breaks them, later=1 adds members as only a later version knows them,
-                                 garbage=1 an entry for members that holds none
-    configure N voters=…         N's members from now on, as if a snapshot had brought them
-    deadline N                   when N wants to look at the clock
-    sent, status, progress N     what is in flight; the replicas; what leader N knows of the others
+    transfer N TO|-              transfer leadership; `-` means to the most up-to-date member
+    rest N, wake N, lost N       quiesce N, if it is idle; wake it; wake it because its leader's node is lost
+    snapshot N INDEX [keep=K]    report that N's snapshot up to INDEX is durable
+    forge FROM TO KIND NAME=VALUE…   deliver a handmade message (KIND may be a number); entries=1,1,2 are terms,
+                                 damage=1 corrupts them, later=1 adds a configuration in a later version's format,
+                                 garbage=1 adds a configuration entry that holds no configuration
+    configure N voters=…         set N's members, as if a snapshot had brought them
+    deadline N                   print the time until N needs its next tick
+    sent, status, progress N     print the messages in flight; the replicas; leader N's view of its followers
     quietly COMMAND              print nothing
 
-Everything is written index/term: `3/2` is entry 3 of term 2.  Members are shown once they are no longer the first ones.
+Entries are written as index/term: `3/2` is entry 3 of term 2.  Members are shown only if they have changed.
 Safety is checked after every command.
 """
 
@@ -93,7 +93,7 @@ STATES = ("probe", "replicate", "install")
 
 
 class Stage(Net):
-    """The replicas of a script.  `lines` is what they did, in words; `raw` is the same in bytes."""
+    """The replicas of a script.  `lines` describes what they did, and `raw` has the bytes that they sent and wrote."""
 
     def __init__(self, core: Any, size: int, **options: Any) -> None:
         self.lines: list[str] = []
@@ -101,16 +101,16 @@ class Stage(Net):
         self.down: set[int] = set()
         self.leaders: dict[int, int] = {}
         self.committed: list[int] = []
-        self.first: dict[int, Any] = {}  # Who the members were at the start, as a replica knew it …
+        self.first: dict[int, Any] = {}  # The initial members, as each replica knew them …
         self.stored: dict[int, Any] = {}  # … as of its snapshot …
         self.snapshots: dict[int, Any] = {}  # … and as of a snapshot at an index, which is the same for all.
         super().__init__(core, size, **options)
         self.seen = {id: self.facts(id) for id in self.ids}
 
-    # What happens.
+    # Events.
 
     def boot(self, id: int) -> Any:
-        """Start a replica: with the members of its snapshot, or the first ones, or knowing none."""
+        """Start a replica with the members of its snapshot, else the initial members, or none if it has yet to join."""
         everyone = self.configuration
         self.first.setdefault(id, everyone if id in everyone.members() else self.core.Configuration(()))
         self.configuration = self.stored.get(id, self.first[id])
@@ -125,7 +125,7 @@ class Stage(Net):
         return super().sync(id, pump)
 
     def receive(self, id: int, source: int, message: Any) -> None:
-        """What a driver does with a message."""
+        """Deliver a message as a driver would."""
         step(self.rafts[id], message, source, self.snapshots.get(message.index))
 
     def snapshot(self, id: int, index: int, keep: int) -> None:
@@ -163,7 +163,7 @@ class Stage(Net):
         return list(ready.messages)
 
     def act(self, id: int, action: Callable[[], object]) -> None:
-        """Let a replica do something, and say what it did."""
+        """Run an action on a replica, and record its effects."""
         try:
             action()
         except RaftplugError as error:
@@ -183,7 +183,7 @@ class Stage(Net):
         self.rafts[target].set_time(self.now)
         self.act(target, lambda: self.receive(target, source, arrived))
 
-    # What is said of it.
+    # Output.
 
     def say(self, line: str) -> None:
         self.lines.append(line)
@@ -214,7 +214,7 @@ class Stage(Net):
         }
 
     def compare(self, id: int) -> None:
-        """Say what has changed, and check what must hold."""
+        """Record changes in a replica's state, and check the safety invariants."""
         before, now = self.seen[id], self.facts(id)
         self.seen[id] = now
         changes = [f"{name} {now[name]}" for name in now if now[name] != before[name] and name not in ("log", "stable")]
@@ -491,7 +491,7 @@ class Player:
             self.stage.say(f"{peer} {STATES[each.state]}, match {each.match}, next {each.next}{pending}{paused}{lost}")
 
     def positions(self, plain: list[str]) -> Iterator[int]:
-        """Where the oldest wanted message in flight is, again and again."""
+        """Yield the position of the oldest matching message in flight, until none is left."""
         wanted = selector(plain)
         while True:
             position = next((i for i, each in enumerate(self.stage.sent) if wanted(*each)), None)
@@ -612,7 +612,7 @@ def test_scenario_command_that_raises_is_reported_with_its_file_and_line(tmp_pat
 
 
 @pytest.mark.parametrize("script", SCRIPTS, ids=lambda path: path.stem)
-def test_a_story_sends_and_writes_the_same_bytes_on_both_cores(
+def test_raft_scenario_sends_and_writes_the_same_bytes_on_both_cores(
     script: Path, both_cores: tuple[SimpleNamespace, SimpleNamespace]
 ) -> None:
     first, second = (told(script, core)[1] for core in both_cores)
@@ -621,8 +621,8 @@ def test_a_story_sends_and_writes_the_same_bytes_on_both_cores(
 
 @pytest.mark.sim
 @pytest.mark.slow
-def test_every_branch_of_the_rules_is_in_a_story(tmp_path: Path) -> None:
-    """Of the stories, the known bugs and the last lines of defence; what Hypothesis finds by chance does not count."""
+def test_scenarios_and_regression_tests_cover_every_branch_of_the_raft_module(tmp_path: Path) -> None:
+    """Only scenarios, known bugs and internal guards count, not the branches that Hypothesis reaches by chance."""
     here = Path(__file__).parent
     files = [str(here / name) for name in ("test_scenarios.py", "test_known_bugs.py", "test_lockstep.py")]
     files.append(
@@ -642,10 +642,10 @@ def test_every_branch_of_the_rules_is_in_a_story(tmp_path: Path) -> None:
     (path, report), *others = json.loads((tmp_path / "report.json").read_text())["files"].items()
     source = Path(here.parents[1], path).read_text().splitlines()
     missing = [source[line - 1] for line in report["missing_lines"]]
-    # The other way is taken while Cython compiles the rules, and only then.
+    # The other branch is taken only while Cython compiles raft.py.
     branches = {source[start - 1] for start, _ in report["missing_branches"]} - {"if not cython.compiled:"}
     assert not others and missing == [] and not branches
 
 
-def test_there_are_enough_stories() -> None:
+def test_at_least_25_scenario_scripts_are_found() -> None:
     assert len(SCRIPTS) >= 25

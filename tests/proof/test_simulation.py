@@ -1,4 +1,4 @@
-"""The simulator: reproducible on both cores, quiet about what is right, and able to find what is wrong."""
+"""Tests for `raftplug sim`: it is reproducible on both cores, raises no false alarms, and detects planted bugs."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def _seeds(seeds: range, default: set[int]) -> list[Any]:
 
 
 @pytest.mark.parametrize("seed", _seeds(range(6), default={1, 2, 3}))
-def test_no_invariant_is_violated_and_a_majority_recovers(both_cores: Any, seed: int) -> None:
+def test_simulation_acknowledges_operations_and_violates_no_invariant(both_cores: Any, seed: int) -> None:
     report = Simulation(seed, core=both_cores[seed % 2], events=4_000, nodes=(5, 3, 4)[seed % 3]).run()
     assert report.violation is None, f"{report.violation}; raftplug sim --seed {seed} --events 4000"
     assert report.acknowledged
@@ -58,26 +58,29 @@ def test_long_histories_are_linearizable(both_cores: Any, seed: int) -> None:
         pytest.param(68, id="a long pause after a slow copy"),
     ],
 )
-def test_seeds_that_once_failed_pass(seed: int) -> None:
+def test_simulator_seeds_that_once_failed_pass(seed: int) -> None:
     assert Simulation(seed, nodes=5, events=8_000).run().violation is None
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("seed", "nodes", "faults"), [(1, 3, ("slow_disk", "isolate")), (60, 5, ("diverge",))])
-def test_seeds_with_chosen_faults_that_once_failed_pass(seed, nodes, faults):
+def test_simulator_seeds_with_chosen_faults_that_once_failed_pass(seed, nodes, faults):
     assert Simulation(seed, nodes=nodes, faults=faults).run().violation is None
 
 
 @pytest.mark.slow
-def test_a_leader_whose_disk_is_full_tells_of_its_resignation_in_the_same_turn():
-    """Its first commit fails with pieces of a snapshot, and the turn's last one without them."""
+def test_leader_that_resigns_on_a_full_disk_during_a_snapshot_violates_no_invariant():
+    """The leader must announce its resignation in the same loop iteration.
+
+    In this seed, its first disk commit fails with snapshot pieces, and the iteration's last one fails without them.
+    """
     faults = ("disk_full", "operator_snapshot", "crash", "isolate")
     assert Simulation(15, nodes=5, events=1_536, faults=faults).run().violation is None
 
 
 @pytest.mark.parametrize("seed", _seeds(range(6, 18), default={7}))
 def test_the_same_seed_gives_the_same_trace_on_both_cores(both_cores: Any, seed: int) -> None:
-    """Its seeds follow those of the test of the invariants, which it checks too."""
+    """This also checks the invariants, on the seeds after those of the first test in this file."""
     nodes = (5, 3, 4)[seed % 3]
     python, cython = (
         Simulation(seed, core=core, events=4_000, nodes=nodes, keep_trace=True).run() for core in both_cores
@@ -90,7 +93,7 @@ def test_the_same_seed_gives_the_same_trace_on_both_cores(both_cores: Any, seed:
 
 
 @pytest.mark.slow
-def test_every_path_of_production_runs(core: Any) -> None:
+def test_simulator_reaches_every_tracked_production_code_path(core: Any) -> None:
     missing = set(PATHS) - (set() if core.name == chosen_core.name == "cython" else {"tail_commit"})
     for seed in range(60):
         faults = ("slow_disk", "slow_apply", "pause_in_turn", "torn_write")
@@ -118,7 +121,7 @@ def test_the_trace_does_not_depend_on_the_hash_seed() -> None:
 
 
 def _stories() -> list[Any]:
-    """Faults that are looked for together: those of each theme, and the others in small groups."""
+    """Return the sets of faults to simulate together: one for each theme, and the other faults in four groups."""
     themes = [*(theme for theme, _ in THEMES if theme), TIMED, tuple(PARKED), LEASED]  # Leases rely on clocks.
     others = [name for name in FAULTS if not any(name in theme for theme in themes)]
     groups = themes + [tuple(others[first::4]) for first in range(4)]
@@ -127,10 +130,10 @@ def _stories() -> list[Any]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("story", _stories())
-def test_every_fault_happens_and_is_counted(story: tuple[str, ...]) -> None:
+def test_simulator_injects_and_counts_every_kind_of_fault(story: tuple[str, ...]) -> None:
     missing = set(story)
     for seed in range(100):
-        # All at once, then the rarest by themselves: some need conditions that others prevent.
+        # Alternate between all faults and the missing ones alone: some need conditions that others prevent.
         faults = (*(name for name in story if name in missing), "crash") if seed % 2 else story
         simulation = Simulation(seed, events=4_000, faults=faults)
         simulation.run_faults()
@@ -141,7 +144,7 @@ def test_every_fault_happens_and_is_counted(story: tuple[str, ...]) -> None:
 
 
 def _holds_until(fault: str, times: int, **options: Any) -> None:
-    """No seed has a violation, up to the first one in which the fault happens so often."""
+    """Assert that no seed has a violation, up to the first seed in which `fault` happens at least `times` times."""
     for seed in range(60):
         report = Simulation(seed, **options).run()
         assert report.violation is None, (seed, report.violation)
@@ -152,14 +155,14 @@ def _holds_until(fault: str, times: int, **options: Any) -> None:
 
 @pytest.mark.parametrize("nodes", [5, 3])
 @pytest.mark.slow
-def test_a_rotten_follower_and_empty_nodes_elect_nobody_without_what_was_acknowledged(nodes: int) -> None:
-    """A leader that lacked it would violate leader completeness."""
+def test_follower_with_a_corrupt_log_and_empty_nodes_elect_no_leader_that_lacks_commits(nodes: int) -> None:
+    """A leader without the acknowledged entries would violate leader completeness."""
     _holds_until("rotten_follower", 1, nodes=nodes, faults=("rotten_follower", "crash"))
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
-def test_nodes_rest_and_survive_faults_during_the_rest_alike_on_both_cores(both_cores, seed):
+def test_faults_while_nodes_are_idle_violate_no_invariant_and_match_on_both_cores(both_cores, seed):
     faults = ("rest", "wrong_presence", "crash", "pause", *(("paused_lease",), ("wall_jump",), ())[seed % 3])
     python, cython = (Simulation(seed, core=core, nodes=3, events=3_000, faults=faults).run() for core in both_cores)
     assert python.violation is None
@@ -167,12 +170,12 @@ def test_nodes_rest_and_survive_faults_during_the_rest_alike_on_both_cores(both_
 
 
 @pytest.mark.slow
-def test_rows_of_a_log_that_change_places_twice_violate_nothing() -> None:
-    """The second damage may undo the first, while the node repairs its log."""
+def test_swapping_stored_log_rows_twice_violates_no_invariant() -> None:
+    """The second swap may undo the first while the node repairs its log."""
     _holds_until("row_swap", 2, events=4_000, faults=("crash", "row_swap", "delay", "old_inbox"))
 
 
-def test_no_log_is_repaired_whose_newest_entries_only_a_witness_has_besides() -> None:
+def test_simulator_does_not_force_a_log_repair_if_only_a_witness_shares_the_newest_entries() -> None:
     """A witness never leads, and votes for no older log: the group would wait for `members recover`."""
     simulations = (Simulation(seed, faults=("change_members",)) for seed in range(100))
     simulation = next(each for each in simulations if each.plan.witnesses.intersection(each.plan.first_members))
@@ -186,7 +189,7 @@ def test_no_log_is_repaired_whose_newest_entries_only_a_witness_has_besides() ->
 
 
 @pytest.mark.slow
-def test_a_machine_that_is_not_deterministic_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_simulator_detects_a_nondeterministic_state_machine(monkeypatch: pytest.MonkeyPatch) -> None:
     honest = Register.apply_transition
 
     def moody(self: Register, transition: Any) -> Any:
@@ -210,18 +213,18 @@ def test_a_machine_that_is_not_deterministic_is_found(monkeypatch: pytest.Monkey
         "a resting node vouches for an overdue peer",
     ],
 )
-def test_a_planted_bug_is_found(name):
-    """On the Python core.  `mutation_gate.py --area compiled` builds the other one with its mutants."""
+def test_mutation_gate_detects_a_planted_bug(name):
+    """This uses the Python core.  `mutation_gate.py --area compiled` builds the compiled core with its mutants."""
     mutant = next(each for each in MUTANTS if each.name == name)
     result = mutation_gate.run(replace(mutant, core="python"), seeds=100)
     assert result["outcome"] == "killed", result
 
 
 @pytest.mark.parametrize("compiles", [False, pytest.param(True, marks=pytest.mark.slow)])
-def test_every_mutant_changes_one_place_of_the_sources_as_they_are(compiles: bool) -> None:
+def test_every_mutant_matches_exactly_one_place_in_the_current_source(compiles: bool) -> None:
     for mutant in (*MUTANTS, *EQUIVALENT):
         text = (mutation_gate.SOURCE / mutant.file).read_text()
-        changed = mutant.plant(text)  # Raises, unless the place is there exactly once.
+        changed = mutant.plant(text)  # Raises unless the quoted text occurs exactly once.
         if mutant.is_compiled:
             ast.parse(f"({mutant.old}), ({mutant.new})", mutant.name)
         elif compiles:
@@ -229,7 +232,7 @@ def test_every_mutant_changes_one_place_of_the_sources_as_they_are(compiles: boo
         assert changed != text or not mutant.old, mutant.name
 
 
-def test_every_mutant_has_a_name_of_its_own_and_names_what_exists() -> None:
+def test_mutant_names_are_unique_and_their_faults_and_tests_exist() -> None:
     names = [mutant.name for mutant in (*MUTANTS, *EQUIVALENT)]
     assert len(set(names)) == len(names)
     for mutant in MUTANTS:
@@ -244,7 +247,7 @@ def test_every_mutant_has_a_name_of_its_own_and_names_what_exists() -> None:
 
 
 @pytest.mark.slow
-def test_sim_prints_one_object_and_names_the_command_that_replays() -> None:
+def test_sim_json_prints_one_object_with_the_seeds_violations_and_fault_counts() -> None:
     command = [sys.executable, "-m", "raftplug", "sim", "--seeds", "2", "--events", "1000", "--json"]
     done = subprocess.run(command, capture_output=True, text=True, check=True)
     found = json.loads(done.stdout)
@@ -254,5 +257,5 @@ def test_sim_prints_one_object_and_names_the_command_that_replays() -> None:
 
 
 @pytest.mark.slow
-def test_a_fault_of_clocks_is_refused_with_one_that_needs_leases() -> None:
+def test_sim_rejects_a_clock_fault_combined_with_a_fault_that_needs_leases() -> None:
     refused(raftplug("sim", "--faults", "strand_leader,late_answers"), 2, "late_answers needs leases", "strand_leader")

@@ -1,4 +1,4 @@
-"""One planted bug, and where it is planted."""
+"""The `Mutant` class, which describes a deliberate bug and where to plant it."""
 
 from __future__ import annotations
 
@@ -15,17 +15,17 @@ _COMPILED_FILES = manifest.sources(Path(__file__).parents[3] / "src" / "raftplug
 
 @dataclass(frozen=True)
 class Mutant:
-    """One planted bug: within `function` of `module`, the only `old` becomes `new`.
+    """A deliberate bug: within `function` of `module`, the single occurrence of `old` is replaced with `new`.
 
     Args:
-        name: what the bug is, in a few words; no two have the same.
-        module: its file, below `src/raftplug`.
+        name: a short, unique description of the bug.
+        module: the file to change, relative to `src/raftplug`.
         function: the qualified name of a function, method or class, such as "Driver._write"; "" is the whole module.
-        old: text that stands once in `function`; as short as tells the place. "" changes nothing.
-        new: what takes its place.
-        faults: those that the bug is about; seeds with only these run before seeds that choose their own.
-        tests: those that must fail on the mutated tree and pass without the bug, as pytest names them. They stand for
-            the seeds that choose their own faults: for what needs sockets, threads or a real disk.
+        old: the text to replace.  Keep it short, but it must occur exactly once in `function`.  "" changes nothing.
+        new: the replacement.
+        faults: the simulator faults that expose the bug.  Seeds with only these run before seeds with random faults.
+        tests: pytest node ids that must fail on the mutated tree and pass without the bug.  They run instead of the
+            seeds with random faults; use them for bugs that need sockets, threads or a real disk.
         deployments: the scenario of the simulated deployments that must find the bug, in place of other seeds.
         core: the core that the seeds and tests run on.  With "cython" in compiled source, `old` and `new` must be
             whole expressions: one build holds all such mutants, and chooses among them at run time.

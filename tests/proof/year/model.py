@@ -12,7 +12,7 @@ from raftplug.errors import OutcomeUnknown, TransitionFailed
 IS_EARLIER_RELEASE = not hasattr(raftplug, "was_executed")
 """The search also runs on 0.6.0, to show that it finds the faults of that release."""
 SLACK_S = 5
-"""For the calls that set a deadline and look at it."""
+"""Allows for the duration of the calls that set a deadline and check it."""
 
 
 def was_executed(error: BaseException) -> bool | None:

@@ -1,4 +1,4 @@
-"""What all workloads do."""
+"""The base class of the workloads, with the acts that they share."""
 
 from __future__ import annotations
 

@@ -19,7 +19,7 @@ from year.model import IS_EARLIER_RELEASE, Deadline, Effects, was_executed
 HOUR = 3600
 DAY = 24 * HOUR
 TIMEOUT_S = 3
-"""Of every call."""
+"""The timeout of every call."""
 CRASH_LOSES_S = 300
 ELECTION_S = 5
 MAX_SESSIONS = 3
@@ -113,7 +113,7 @@ class World:
         self.deadlines.append(Deadline(name, due, due, has_happened))
 
     def sleep(self, seconds):
-        """While there is no fault for the nodes to notice, the clock may leap at once."""
+        """Advance the clock without a settling delay, which is safe while there is no fault for the nodes to notice."""
         with mock.patch.object(self.cluster._clock, "settle_us", 0):
             self.cluster.sleep(seconds)
 
@@ -130,7 +130,7 @@ class World:
                 self.counts[f"on time: {first.name}"] += 1
 
     def _excuse(self, seconds):
-        """Let logged time fall behind by so much."""
+        """Extend all deadlines, since logged time may have fallen behind by this much."""
         for deadline in self.deadlines:
             deadline.latest += seconds
 
@@ -188,7 +188,7 @@ class World:
             self._excuse(self.now() - began + CRASH_LOSES_S)
 
     def _skip(self, seconds, loss):
-        """Leap over the middle of an outage.  The clock does not by itself, because of retries and elections."""
+        """Skip the middle of an outage.  Retries and elections keep the clock from jumping by itself."""
         clock = self.cluster._clock
         nodes = self.cluster.nodes
         end_us = clock.now_us() + seconds * 10**6
