@@ -1,1 +1,1 @@
-"""raftplug beside etcd and other implementations of Raft."""
+"""Compares raftplug with etcd and other Raft implementations."""

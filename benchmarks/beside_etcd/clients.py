@@ -1,4 +1,4 @@
-"""Clients with other habits than a steady load, beside etcd.  Needs raftplug-kv, raftplug-primitives, etcd and aetcd.
+"""Compares raftplug with etcd for other clients than a steady load.  Needs raftplug-kv and -primitives, etcd and aetcd.
 
     python benchmarks/beside_etcd/clients.py LOAD [--size N] [--rounds N] [--json FILE]
 
@@ -96,7 +96,7 @@ async def fast_writer(address: str, size: int) -> Turn:
 
 
 async def p99_s(put: Callable[[bytes], Awaitable[object]]) -> float:
-    """Write for two periods of renewals."""
+    """Write for two lease renewal periods."""
     times = []
     end = time.monotonic() + 2 * RENEWAL_S
     while (began := time.monotonic()) < end:

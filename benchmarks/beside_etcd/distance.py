@@ -1,4 +1,4 @@
-"""raftplug-kv over Redis and TCP beside etcd, when every two hosts are one round trip apart.
+"""Compares raftplug-kv over Redis and TCP with etcd, on a network with a fixed round-trip time between hosts.
 
     python benchmarks/beside_etcd/distance.py [--trip-ms 20] --json FILE
 
@@ -37,12 +37,12 @@ from beside_etcd.fleet import PATIENCE_S, TRANSPORTS, VALUE, Etcd, Raftplug, Sys
 from beside_etcd.peers import etcd_commands
 
 CLIENTS = 8
-ARRIVALS = 3  # Of independent requests, in each round trip.
+ARRIVALS = 3  # Independent requests per round trip.
 Call = Callable[[], Awaitable[object]]
 
 
 async def relay(trip_s: float) -> None:
-    """The proxy's process: for each port on standard input, prints one that leads to it."""
+    """Run the proxy process: for each port on standard input, print a new port that forwards to it."""
     loop, tasks = asyncio.get_running_loop(), list[object]()
 
     async def forward(source: asyncio.StreamReader, target: asyncio.StreamWriter) -> None:
@@ -74,7 +74,7 @@ class Network:
         self._proxy: Any = System(stack).spawn(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
 
     def far(self, address: str) -> str:
-        """Return an address that ends with a port, as another host reaches it."""
+        """Return the proxy's address for an address that ends with a port."""
         host, _, port = address.rpartition(":")
         print(port, file=self._proxy.stdin, flush=True)
         return f"{host}:{int(self._proxy.stdout.readline())}"

@@ -62,7 +62,7 @@ func newGroup(voters int) *group {
 	return g
 }
 
-// turn is one turn of each: what is to be written is kept at once, what is sent arrives, what may be is applied.
+// turn processes each replica's Ready: it stores entries in memory, delivers messages and applies committed entries.
 func (g *group) turn() {
 	for _, r := range g.replicas {
 		for r.node.HasReady() {

@@ -1,4 +1,4 @@
-"""raftplug-kv beside etcd under the loads of a deployment.  Needs raftplug-kv, aetcd and etcd.
+"""Compares raftplug-kv with etcd under production-like loads.  Needs raftplug-kv, aetcd and etcd.
 
     python benchmarks/beside_etcd/fleet.py LOAD [--transport redis] [--transport tcp] --json FILE
 

@@ -168,7 +168,7 @@ def _load_of(members: Processes, seconds: float) -> Callable[[int], dict[str, fl
 
 
 def _polling(members: Processes, seconds: float) -> Callable[[int], dict[str, float]]:
-    """The same for processes that poll: each millisecond, with the best configuration, but only during their runs."""
+    """Like `_load_of`, for processes that poll.  Only during a run do they poll every millisecond, tuned for it."""
     load = _load_of(members, seconds)
 
     def pace(pause_s: float, window: int) -> None:

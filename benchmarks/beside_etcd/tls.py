@@ -2,7 +2,7 @@
 
     python benchmarks/beside_etcd/tls.py [--rounds N] [--json FILE]
 
-With TLS, all connections have it: those to the Redis, and etcd's to its client and among its members.  The four
+With TLS, all connections use it: those to Redis, and etcd's client and peer connections.  The four
 clusters run throughout, and take turns of 0.4 s in a shuffled order.  CPU time covers the client and all servers.
 """
 

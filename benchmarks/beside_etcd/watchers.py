@@ -1,8 +1,8 @@
-"""The time from a put until the last of many watchers has it, beside etcd.  Needs raftplug-kv, etcd and aetcd.
+"""Compares with etcd the time from a put until the last of many watchers sees it.  Needs raftplug-kv, etcd and aetcd.
 
     python benchmarks/beside_etcd/watchers.py [--watchers N] [--processes N] [--bytes N] [--rounds N] [--json FILE]
 
-Each watcher is a client with its own connections, and one of raftplug has a thread too.  Forked processes hold them:
+Each watcher is a client with separate connections; a raftplug client also has a thread.  Forked processes hold them:
 with as many processes as watchers, they are like the workers of a web server.  Both clusters have three synced nodes
 and run throughout.  They take turns of five changes, and the ratio is the median over the pairs of turns.
 """
@@ -132,7 +132,7 @@ def start_etcd(stack: ExitStack) -> tuple[str, Callable[[bytes], object]]:
 
 
 def compared(client: Client, ours: Callable[[], float], theirs: Callable[[], float], rounds: int) -> dict[str, Any]:
-    """Let two measurements of milliseconds take turns.  Print and return the figures."""
+    """Alternate between two measurements in milliseconds.  Print and return the figures."""
     term = client.status(PATIENCE_S)["term"]
     _, *pairs = ((ours(), theirs()) for _ in range(1 + rounds))  # The first warms up.
     figures = {

@@ -1,1 +1,1 @@
-"""Replicated classes and keyed objects, also beside PostgreSQL."""
+"""Benchmarks of replicated classes and keyed objects, some of them against PostgreSQL."""

@@ -56,7 +56,7 @@ def raftplug_state_machines() -> dict[str, Any]:
 
 @contextmanager
 def timed(cluster: NodeProcesses) -> Iterator[dict[str, float]]:
-    """Yields figures, which the end of the block fills."""
+    """Yield a dict, and fill it with the block's wall time, CPU time and number of elections when the block ends."""
     found, pids, term = dict[str, float](), pids_of(cluster), cluster.client.status(PATIENCE_S)["term"]
     used, began = cpu_s(pids), time.monotonic()
     yield found

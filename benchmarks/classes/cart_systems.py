@@ -56,7 +56,7 @@ class System:
         raise NotImplementedError
 
     async def grow(self, carts: int) -> None:
-        """Add carts until there are so many."""
+        """Add carts until there are `carts` of them."""
         if carts > self.carts:
             await self.fill(self.carts, carts)
             self.carts = carts
@@ -121,7 +121,7 @@ def postgres_programs() -> Path | None:
 
 
 def psycopg_cursor(url: str) -> Any:
-    """It prepares each statement, and takes parameters as $1, $2, as asyncpg does."""
+    """Return a cursor that prepares each statement and takes parameters as $1, $2, like asyncpg."""
     import psycopg
 
     return psycopg.RawCursor(psycopg.connect(url, autocommit=True, prepare_threshold=0))

@@ -1,4 +1,4 @@
-"""Keyed objects of random bytes at two sizes: the cost of a rolling edit, and the disk under deletion and creation.
+"""Measures a rolling code change, and disk use under churn, for keyed objects of random bytes at two data sizes.
 
     python benchmarks/classes/edits.py [--small 100] [--large 1000] [--rounds 5] --json FILE
 
@@ -68,7 +68,7 @@ def created(number: int) -> dict[str, Any]:
 
 
 class Group:
-    """Nodes with so many MB of objects."""
+    """Nodes that store a given number of MB of objects."""
 
     def __init__(self, stack: ExitStack, ids: list[str], megabytes: int) -> None:
         self.cluster, self.ids, self.step = stack.enter_context(NodeProcesses("blobs", ())), ids, 1
@@ -123,7 +123,7 @@ class Group:
         )
 
     def edit(self) -> dict[str, float]:
-        """Roll out one edit."""
+        """Roll out one code change."""
         self.step, leader, copied = self.step + 1, self.cluster.leader(), self.copied_bytes()
         stops, starts = [], []
         with self.writing() as times:

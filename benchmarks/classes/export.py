@@ -1,4 +1,4 @@
-"""What `raftplug objects export` costs on three nodes, beside PostgreSQL's COPY of the same rows.
+"""Compares the cost of `raftplug objects export` on three nodes with PostgreSQL's COPY of the same rows.
 
     python benchmarks/classes/export.py [--small N] [--large N] [--json FILE]
 

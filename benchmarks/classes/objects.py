@@ -1,4 +1,4 @@
-"""Keyed objects: memory and restarts by their number, CPU beside a `Replicated` dict, watchers, and elections.
+"""Measures keyed objects: memory and restart time by count, CPU against a `Replicated` dict, watchers, and elections.
 
     python benchmarks/classes/objects.py [--objects 1000000] [--rounds 9] --json FILE
 
@@ -75,7 +75,7 @@ def raftplug_state_machines() -> dict[str, Any]:
 
 
 class Group:
-    """One node with so many carts."""
+    """One node with a given number of carts."""
 
     def __init__(self, stack: ExitStack, machine: str, count: int) -> None:
         self.cluster, self.machine, self.count = stack.enter_context(NodeProcesses(machine, ())), machine, count
@@ -106,13 +106,13 @@ class Group:
         return int(self._stat()[21]) * os.sysconf("SC_PAGE_SIZE") / 1e6
 
     def cpu_us(self, among: int, calls: int, in_flight: int = IN_FLIGHT) -> float:
-        """Of a call for one of the first `among` carts."""
+        """Return the node's CPU microseconds per call, for calls to the first `among` carts."""
         before = sum(map(int, self._stat()[11:13]))
         self.call(random.choices(range(min(among, self.count)), k=calls), in_flight=in_flight)
         return max(1, sum(map(int, self._stat()[11:13])) - before) / os.sysconf("SC_CLK_TCK") / calls * 1e6
 
     def restart_s(self, number: signal.Signals) -> float:
-        """From the start of the process to the first write, after some writes and a signal."""
+        """Write, end the node with a signal, and return the seconds from its restart to the first write."""
         self.cpu_us(self.count, random.randrange(1, min(self.count, 5_000)))
         self.cluster.nodes.pop("n1").end(number)
         began = time.monotonic()

@@ -1,4 +1,4 @@
-"""One object per key: raftplug beside PostgreSQL, each on three synced nodes.
+"""Compares raftplug's keyed objects with PostgreSQL, each on three synced nodes.
 
     python benchmarks/classes/per_key.py [--load LOAD]... [--system SYSTEM]... [--busy N] [--json FILE]
 
@@ -60,7 +60,7 @@ class Load:
     reads: bool = False
     is_idempotent: bool = False
     is_fleet: bool = False
-    scale: int = 1  # The systems have so many times the carts of the option --carts.
+    scale: int = 1  # Multiplies the option --carts.
 
 
 LOADS = {

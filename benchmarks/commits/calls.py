@@ -1,4 +1,4 @@
-"""System calls of a commit, by process: a figure that the noise of the machine hardly changes.
+"""Counts the system calls per commit, by process.  Noise on the host hardly affects this figure.
 
     python benchmarks/commits/calls.py [--unix] [--json FILE]
 

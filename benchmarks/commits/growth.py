@@ -35,7 +35,7 @@ from raftplug.storage.records import MemoryStorage
 from raftplug.transport.memory import MemoryCluster, MemoryHub
 
 WINDOW = 64
-ENTRIES = 4096  # In one run, or as many as take so many bytes:
+ENTRIES = 4096  # Per run, or fewer if they would exceed BYTES.
 BYTES = 16 << 20
 PYTHON_LENGTH = 10**6  # A log of Python objects takes 10 times the memory.
 IDS = ("n1", "n2", "n3")
@@ -80,7 +80,7 @@ def main(longest: int, groups: int, runs: int, json_file: Path | None, plot_file
 
 
 def powers(first: int, last: int) -> list[int]:
-    """10^first and so on, up to `last`."""
+    """Return the powers of ten from 10^first up to `last`."""
     return [10**power for power in range(first, 10) if 10**power <= last]
 
 

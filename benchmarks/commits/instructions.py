@@ -1,12 +1,12 @@
-"""User-space instructions of a commit, by role: a figure that the noise of the machine does not change.
+"""Counts the user-space instructions per commit, by role.  Noise on the host does not affect this figure.
 
     python benchmarks/commits/instructions.py [--client [--kv] [--writes]] [--replicated] [--outstanding 24]
         [--json FILE]
 
-Three node loops with data directories, and one client's, over a real server, take turns in one thread, on a clock that
-is stopped: no heartbeat and no election falls into the measurement.  callgrind counts while a role has its turn.  Not
-counted: the kernel, the server, the hand-over between the threads of a `Node`, and what a node does at intervals, which
-would be due at each commit, since callgrind makes Python 50 times slower.
+Three node loops with data directories and one client loop take turns in one thread, over a real server.  The clock is
+stopped, so no heartbeat or election is measured.  callgrind counts while a role has its turn.  Not counted: the kernel,
+the server, the handoff between the threads of a `Node`, and a node's periodic work, which would be due at each commit,
+since callgrind makes Python 50 times slower.
 
     leader      of a commit: propose, append, sync, answer
     followers   the sum of both
@@ -99,12 +99,12 @@ class Account(Replicated):
 
 
 class Trio:
-    """Three node loops and a client's, each with its turn when a method says so.
+    """Three node loops and a client loop, which run only when a method gives them a turn.
 
     Args:
-        url: of the server.
+        url: the server's URL.
         directory: for the data directories.
-        measured: called with a role; what runs within belongs to it.
+        measured: takes a role, and returns a context manager that attributes the code inside it to that role.
         kv: whether the state machine is that of raftplug-kv, not a counter.
         writes: whether the client makes no reads.
         replicated: whether the state machine is a `Replicated` class.

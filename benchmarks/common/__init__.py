@@ -1,1 +1,1 @@
-"""What the scripts share.  Each of them puts benchmarks/ on its import path."""
+"""Helpers shared by the benchmark scripts, each of which puts benchmarks/ on its import path."""

@@ -1,4 +1,4 @@
-"""What the scripts here print and write."""
+"""Summarizes and saves the benchmark scripts' results."""
 
 from __future__ import annotations
 
@@ -17,6 +17,6 @@ def spread(values: list[float]) -> list[float]:
 
 
 def write(file: Path | None, figures: Mapping[str, Any]) -> None:
-    """Write figures as JSON, with the machine that they are of; without a file this has no effect."""
+    """Write figures as JSON, with a description of the host.  Does nothing if no file is given."""
     if file is not None:
         file.write_text(json.dumps({"machine": machine(), **figures}, indent=2) + "\n")

@@ -47,7 +47,7 @@ def ask(clients: list[Any], order: dict[str, Any], meanwhile: Callable[[], None]
 
 
 def pids_of(cluster: NodeProcesses) -> list[int]:
-    """Of the Redis and the nodes."""
+    """Return the process ids of the Redis server and the nodes."""
     with redis.Redis.from_url(cluster.url) as server:
         return [int(server.info("server")["process_id"]), *(each.process.pid for each in cluster.nodes.values())]
 

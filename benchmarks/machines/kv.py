@@ -2,12 +2,12 @@
 
 python benchmarks/machines/kv.py --json FILE
 
-memory      of a node with 1,000,000 keys of 12 bytes and values of 8, on each core: bytes a key, also while a
-            snapshot is made; seconds for the snapshot and for the digest of a restored state
-watchers    10,000 clients' watches on one node, each of a key of its own: seconds until all have seen one put a key;
-            and all of one key: seconds until all have seen one put
-mirror      a look-up in a mirror of 1,000 keys, and of a `Replicated` class's read, in turns with a GET of redis-py on
-            loopback: nanoseconds, and how many take as long as one GET
+memory      a node with 1,000,000 keys of 12 bytes and values of 8, on each core: bytes per key, also during a
+            snapshot; seconds for the snapshot and for the digest of a restored state
+watchers    10,000 watches on one node: seconds until all have seen a put, if each watches a separate key, and if all
+            watch the same key
+mirror      a lookup in a mirror of 1,000 keys, and in a mirror of a `Replicated` class's read, alternating with a
+            redis-py GET on loopback: nanoseconds, and how many lookups take as long as one GET
 """
 
 from __future__ import annotations

@@ -38,7 +38,7 @@ Figures = dict[str, list[float]]
 
 
 def timed(call: Callable[[], object], count: float) -> list[float]:
-    """Microseconds of each call."""
+    """Return the duration of each of `count` calls, in microseconds."""
     times = []
     for _ in range(int(count)):
         began = time.perf_counter()
@@ -120,7 +120,7 @@ def application(cluster: NodeProcesses, found: Figures, scale: float) -> None:
 
 
 def requests(cluster: NodeProcesses, found: Figures, scale: float) -> None:
-    """A request of one query, with a connection of its own and with a kept one."""
+    """Time a request of one query, with a new connection and with a reused one."""
     open_one = partial(connect, cluster.server.url, autocommit=True)
 
     def serve(db: Any) -> None:

@@ -4,10 +4,10 @@ Three nodes in this process, over the memory transport, with data directories.
 
     python benchmarks/machines/waiting.py --json FILE
 
-    answer_over_commit   time from a write to the answer of a query that waits for it, over that of a commit alone
-    waiting_kb           memory of one waiting query, of 10,000
-    commit_ratio         CPU of a commit that touches no topic of theirs, with them over without them
-    idle_cpu             part of one CPU that the three nodes use without a deadline, and with one in an hour
+    answer_over_commit   time from a write to the answer of a query that waits for it, divided by the commit time alone
+    waiting_kb           memory per waiting query, with 10,000 of them
+    commit_ratio         CPU of a commit that touches none of their topics, divided by its CPU without waiting queries
+    idle_cpu             fraction of one CPU that the three nodes use without a deadline, and with one in an hour
     expiry_ms            CPU of a tick that ends 1,000 of 100,000 leases, each renewed once
 """
 
@@ -40,7 +40,7 @@ RUNS = 7
 
 
 class Topics(StateMachine):
-    """Counts the transitions of each topic, and those after which it has a deadline."""
+    """Counts the transitions of each topic.  A transition with "after_us" also sets a deadline."""
 
     def __init__(self) -> None:
         self.counts: dict[str, int] = {}
@@ -132,7 +132,7 @@ def waiting_cost(leader: Node) -> tuple[list[float], float]:
 
 
 def idle_cpu(leader: Node, transition: Any) -> float:
-    """Part of one CPU, some seconds after a transition."""
+    """Return the fraction of one CPU in use, starting two seconds after a transition."""
     leader.propose(transition).result(10)
     time.sleep(2)
     began, cpu = time.monotonic(), time.process_time()

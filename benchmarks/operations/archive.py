@@ -1,4 +1,4 @@
-"""The rate of puts with `archive_dir`, as a share of that without, and likewise the nodes' CPU time for a put.
+"""Compares the put rate, and the nodes' CPU time per put, with and without `archive_dir`.
 
     python benchmarks/operations/archive.py [--pairs N] [--turn SECONDS] [--json FILE]
 

@@ -1,4 +1,4 @@
-"""The rate of puts with an encrypting cluster key, as a share of that with a signing key.
+"""Compares the put rate with an encrypting cluster key to the rate with a signing key.
 
     python benchmarks/operations/encryption.py [--pairs N] [--turn SECONDS] [--client-key] [--json FILE]
 

@@ -8,11 +8,11 @@ It prints, for each number of groups, the figure of the worst node:
 
     loaded_s        from the start of the processes until the last node has bootstrapped and loaded its groups
     elected_s       the same until every node knows a leader of every group
-    elections       terms in all groups, less one each: repeated elections
+    elections       repeated elections: the sum over all groups of the term minus one
     frames          sent by all nodes until then
     election_cpu_s  CPU of the node until then
     quiet_s         from the start until every group was quiesced on every node
-    quiet_cpu       part of one CPU that a node uses with all groups quiesced
+    quiet_cpu       fraction of one CPU that a node uses with all groups quiesced
     group_kb        memory of a quiesced group on one node: resident set, less that of a node with one group
 
 With --replace it prints instead the seconds from the start of a node on a new directory until it votes in all groups:
@@ -115,7 +115,7 @@ class Members(Processes):
     """Three nodes of many groups."""
 
     def _wait_for_leader(self) -> str:
-        return ""  # Each group has its own.
+        return ""  # Each group has a separate leader.
 
     def measure(self, count: int, started: float, idle_s: float) -> dict[str, Any]:
         """Measure from the start until some time after all groups are quiesced."""
@@ -197,7 +197,7 @@ def child(options: dict[str, Any]) -> None:
 
 
 def rss_kb() -> float:
-    """The present resident set of this process."""
+    """Return the current resident set size of this process."""
     pages = int(Path("/proc/self/statm").read_text().split()[1])
     return pages * resource.getpagesize() / 1024
 

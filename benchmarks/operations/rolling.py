@@ -15,7 +15,7 @@ It prints, over all restarts:
     errors            writes that failed at the client
     terms             the increase of the term: one for each leader that handed over
 
-With `--records N` the machine is a `Replicated` class with so many records, and /readyz alone paces the restarts.  Each
+With `--records N` the state machine is a `Replicated` class with N records, and only /readyz paces the restarts.  Each
 round rolls out an edit that changes every write's outcome, the same code again, `strict_outcomes`, and its reset:
 
     edit_ms, same_ms      the longest time without an acknowledged write, in each rollout and the second after it
@@ -90,7 +90,7 @@ DEPOSIT = ["deposit", "a0"]
 
 
 class Load:
-    """Threads that write, and the times of the begin and the acknowledgement of each write."""
+    """Writer threads, which record when each write started and when it was acknowledged."""
 
     def __init__(self, client: Client, writers: int, transition: object = None) -> None:
         self.writes: list[tuple[float, float]] = []
