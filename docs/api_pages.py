@@ -37,7 +37,7 @@ USUAL_TWIN = re.compile(
 """A description that says no more than the conventions for asyncio."""
 CONVENTIONS = "The [conventions](index.md#conventions) explain the asyncio variants and the common arguments."
 SPLIT_PAGES = ("api", "packages")
-"""The pages whose entries stand on those of the topics."""
+"""The pages whose entries are distributed over the topic pages."""
 LISTS = {"parameters": "Parameters", "raises": "Raises"}
 
 
@@ -50,7 +50,7 @@ class Entry:
     owner: griffe.Class | None = None
     signatures: list[str] = field(default_factory=list)
     same_as: str = ""
-    """The member of which this one is a second name."""
+    """The member for which this one is an alias."""
     shared: dict[griffe.Class, list[str]] = field(default_factory=lambda: defaultdict(list))
     """The members that are described under another class."""
     module: str = ""
@@ -122,7 +122,7 @@ def signature(name: str, definition: griffe.Object, *, is_twin: bool = False) ->
 
 
 def member_entries(parent: Entry, owners: dict[str, griffe.Class]) -> Iterable[Entry]:
-    """What a class adds to its public bases.  `owners` has the class under which a member was described."""
+    """Yield the members that a class adds to its public bases.  `owners` has the class that documents each member."""
     cls = parent.definition
     members = public_members(cls)
     inherited = {name: each for base in public_bases(cls) for name, each in members_of(base).items()}
@@ -173,7 +173,7 @@ def module_entries(public: str, owners: dict[str, griffe.Class]) -> Iterator[Ent
 
 
 def topic_of(name: str, public: str) -> tuple[str, int]:
-    """The topic that has a name of a module, and its position there."""
+    """Return the topic that lists a name, or else its module `public`, and the position in that topic."""
     for wanted in (name, public):
         for page, topic in PUBLIC["topics"].items():
             if wanted in topic["contents"]:
@@ -224,7 +224,7 @@ def member_target(cls: griffe.Object | None, name: str) -> Entry | None:
 
 
 def target(name: str, entry: Entry) -> Entry | None:
-    """The entry that a name means in the text of another."""
+    """Return the entry that a name refers to in another entry's text."""
     scope = entry.definition
     cls = entry.owner or scope
     if any(each.name == name for each in parameters_of(scope)):
@@ -393,7 +393,7 @@ def description(entry: Entry) -> Iterator[str]:
 
 
 def whole_description(entry: Entry) -> list[str]:
-    """The same, but it fails where griffe has skipped a malformed line."""
+    """Like `description`, but raise `ValueError` if griffe has skipped a malformed line."""
     blocks = list(description(entry))
     source = re.sub(r"Args:|docs/", "", documentation_of(entry))
     if lost := Counter(re.findall(r"[^\W_]+", source)) - Counter(re.findall(r"[^\W_]+", " ".join(blocks))):
