@@ -216,7 +216,7 @@ MUTANTS = (
         "answer.term != raft.term or ",
         "",
         tests=(
-            "tests/proof/test_known_bugs.py::test_a_late_answer_of_an_earlier_directory_does_not_make_it_the_one_that_the_group_knows[python]",
+            "tests/proof/test_known_bugs.py::test_late_response_from_a_replaced_data_directory_does_not_set_the_recorded_directory_id[python]",
         ),
     ),
     Mutant(
@@ -226,7 +226,7 @@ MUTANTS = (
         "answer.term != raft.term or raft.is_early(answer, source)",
         "answer.term != raft.term",
         tests=(
-            "tests/proof/test_known_bugs.py::test_what_a_removed_directory_said_tells_nothing_of_the_one_that_takes_its_id[python]",
+            "tests/proof/test_known_bugs.py::test_late_responses_from_a_removed_node_do_not_count_for_a_new_node_with_the_same_id[python]",
         ),
     ),
     Mutant(

@@ -4,7 +4,7 @@ from mutants.mutant import Mutant
 
 _KILLS = (
     "tests/proof/test_killed_migrations.py"
-    "::test_a_rollout_with_kills_needs_no_old_code_and_shows_no_state_whose_seal_was_lost",
+    "::test_migration_rollout_with_kills_needs_no_old_code_and_never_exposes_refused_writes",
 )
 
 MUTANTS = (

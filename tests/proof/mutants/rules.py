@@ -62,7 +62,7 @@ MUTANTS = (
         "Raft._may_elect",
         "        if message.log_term != self.log.last_term:\n            return message.log_term > self.log.last_term\n",
         "",
-        tests=(_SHIPPED + "logs_are_compared_by_last_term_and_then_by_length[python-own1-theirs1-False]",),
+        tests=(_SHIPPED + "voter_compares_logs_by_last_term_and_then_by_length[python-own1-theirs1-False]",),
     ),
     Mutant(
         "log comparison left out",
@@ -77,7 +77,7 @@ MUTANTS = (
         "Raft._count_vote",
         "self._votes.add(voter)",
         "self._votes.add(next((each for each in self.configuration.voters if each not in self._votes), voter))",
-        tests=(_SHIPPED + "a_vote_that_is_delivered_twice_is_one_vote[python]",),
+        tests=(_SHIPPED + "duplicated_vote_response_is_counted_once[python]",),
     ),
     Mutant(
         "stale vote response counted",
@@ -128,7 +128,7 @@ MUTANTS = (
         "Raft._on_append",
         "if self.log._term_at(previous) != message.log_term:",
         "if self.log._term_at(previous) < 0:",
-        tests=(_RULE + "a_diverged_follower_is_found_in_a_few_messages[python-own0-follower0]",),
+        tests=(_RULE + "leader_finds_where_a_followers_log_diverges_within_a_few_rejections[python-own0-follower0]",),
     ),
     Mutant(
         "commit not clamped to what was verified",
@@ -218,7 +218,7 @@ MUTANTS = (
         "Raft.install",
         "if offer.term != self.term or index <= self.commit or self.log._term_at(index) == term:",
         "if self.log._term_at(index) == term:",
-        tests=(_SHIPPED + "an_older_snapshot_changes_nothing[python]",),
+        tests=(_SHIPPED + "snapshot_older_than_the_installed_snapshot_is_ignored[python]",),
     ),
     Mutant(
         "appends in flight unbounded",
@@ -240,7 +240,7 @@ MUTANTS = (
         "Raft._truncate",
         "        self._writing_last = min(self._writing_last, index - 1)\n",
         "",
-        tests=(_SHIPPED + "the_completion_of_an_old_write_vouches_for_no_newer_entry[python]",),
+        tests=(_SHIPPED + "completed_disk_write_does_not_acknowledge_entries_replaced_during_the_write[python]",),
     ),
     Mutant(
         "no step-down without a quorum",
@@ -270,7 +270,7 @@ MUTANTS = (
         "Raft._on_append_response",
         "progress.state = PROBE\n                progress.next = progress.match + 1\n                progress.paused = False",
         "pass",
-        tests=(_RULE + "lost_frames_are_recovered_by_heartbeats[python]",),
+        tests=(_RULE + "lost_appends_are_resent_after_a_heartbeat[python]",),
     ),
     Mutant(
         "a lost snapshot is never sent again",
@@ -322,7 +322,7 @@ MUTANTS = (
         "Raft._on_vote",
         "has_vote and self._may_elect(message)",
         "has_vote and self._may_elect(message) and self.configuration.is_voter(self.id)",
-        tests=(_SHIPPED + "a_member_votes_although_it_does_not_know_yet_that_it_may[python]",),
+        tests=(_SHIPPED + "learner_grants_votes_because_it_may_have_been_promoted[python]",),
     ),
     Mutant(
         "lease kept over a transfer",
@@ -345,7 +345,7 @@ MUTANTS = (
         "Raft._hears_leader",
         "(heard and (self.leader is not None or self._lease > 0))",
         "(heard and self.leader is not None)",
-        tests=(_SHIPPED + "neither_a_newer_term_nor_a_restart_ends_the_promise_behind_a_lease[python]",),
+        tests=(_SHIPPED + "follower_ignores_vote_requests_during_a_lease_even_after_a_new_term_or_restart[python]",),
     ),
     Mutant(
         "who lost its disk campaigns",
@@ -353,7 +353,7 @@ MUTANTS = (
         "Raft._may_campaign",
         "return len(voting) > 0 and not self.is_displaced() and self._may_vote()",
         "return len(voting) > 0 and self._may_vote()",
-        tests=(_SHIPPED + "who_lost_its_disk_asks_for_no_vote[python]",),
+        tests=(_SHIPPED + "member_with_a_different_data_directory_id_does_not_campaign[python]",),
     ),
     Mutant(
         "who joined votes before the log names its directory",
@@ -361,7 +361,7 @@ MUTANTS = (
         "Raft._may_vote",
         "return not self.joined or self.directory_id in",
         "return True or self.directory_id in",
-        tests=(_SHIPPED + "who_joined_has_no_part_in_elections_until_the_log_names_its_directory[python]",),
+        tests=(_SHIPPED + "joined_node_neither_votes_nor_campaigns_until_the_log_records_its_directory_id[python]",),
     ),
     Mutant(
         "promoted before it knows that it is known",
@@ -369,7 +369,7 @@ MUTANTS = (
         "Raft._has_caught_up",
         "if not heard or not named or progress.match < self.configuration_index:",
         "if not heard:",
-        tests=(_SHIPPED + "nobody_becomes_a_voter_who_does_not_know_its_own_directory_in_the_log[python]",),
+        tests=(_SHIPPED + "learner_is_promoted_only_after_it_stores_the_entry_with_its_directory_id[python]",),
     ),
     Mutant(
         "who leaves never campaigns",
@@ -384,7 +384,7 @@ MUTANTS = (
         "Raft._on_append_response",
         "if progress is None or answered < progress.since:",
         "if progress is None:",
-        tests=(_SHIPPED + "what_a_removed_directory_said_tells_nothing_of_the_one_that_takes_its_id[python]",),
+        tests=(_SHIPPED + "late_responses_from_a_removed_node_do_not_count_for_a_new_node_with_the_same_id[python]",),
     ),
     Mutant(
         "transfer never times out",
@@ -392,7 +392,7 @@ MUTANTS = (
         "Raft.tick",
         "if self.transferee is not None and self.now >= self._transfer_deadline:",
         "if False:",
-        tests=(_SHIPPED + "a_transfer_ends_in_time_and_writes_resume[python]",),
+        tests=(_SHIPPED + "leadership_transfer_to_a_dead_node_times_out_and_writes_resume[python]",),
     ),
     Mutant(
         "configuration of the log ignored at the start",
@@ -400,7 +400,7 @@ MUTANTS = (
         "Raft.__init__",
         "self._adopt(log.base_index + 1)",
         "self._use_last_configuration()",
-        tests=(_SHIPPED + "a_restart_goes_by_the_members_in_the_log_not_by_those_of_the_start[python]",),
+        tests=(_SHIPPED + "restart_uses_the_configuration_in_the_log_instead_of_the_initial_members[python]",),
     ),
     Mutant(
         "a replica whose disk hangs campaigns again and again",
@@ -485,7 +485,7 @@ MUTANTS = (
         "Raft._become_leader",
         "self._lease_until = 0",
         "pass",
-        tests=(_RULE + "a_lease_ends_with_the_term_in_which_it_was_held[python]",),
+        tests=(_RULE + "leader_lease_does_not_carry_over_to_a_later_term[python]",),
     ),
     Mutant(
         "a removal is obeyed before it is committed",
@@ -493,7 +493,7 @@ MUTANTS = (
         "Raft._on_append",
         "if message.is_removal() and settled and self.id",
         "if message.is_removal() and self.id",
-        tests=(_RULE + "a_removal_is_obeyed_once_it_is_committed_and_not_before[python]",),
+        tests=(_RULE + "replica_counts_as_removed_only_once_its_removal_is_committed[python]",),
     ),
     Mutant(
         "a member is told that it was removed",
@@ -508,7 +508,7 @@ MUTANTS = (
         "Raft._on_append",
         "self.removed = False",
         "pass",
-        tests=(_NOTICE + "an_entry_that_adds_a_replica_again_cancels_an_earlier_notice[python]",),
+        tests=(_NOTICE + "entry_that_adds_a_replica_again_cancels_an_earlier_removal_notice[python]",),
     ),
     Mutant(
         "a lagging voter dismisses an id that was added again",
@@ -516,7 +516,7 @@ MUTANTS = (
         "Raft._is_from_removed_member",
         " and (pre_vote.log_term, pre_vote.index) <= (self.term, self.commit)",
         "",
-        tests=(_NOTICE + "a_lagging_follower_does_not_dismiss_an_id_that_was_added_again[python]",),
+        tests=(_NOTICE + "lagging_follower_sends_no_removal_notice_to_a_replica_that_was_added_again[python]",),
     ),
     Mutant(
         "a voter without a live leader dismisses",
@@ -524,7 +524,7 @@ MUTANTS = (
         "Raft._is_up_to_date",
         " and (self.quiesced or self._hears_leader())",
         "",
-        tests=(_NOTICE + "a_follower_that_has_lost_its_leader_dismisses_nobody[python]",),
+        tests=(_NOTICE + "follower_that_lost_its_leader_sends_no_removal_notice[python]",),
     ),
     Mutant(
         "a voter behind its leader dismisses",
@@ -532,7 +532,7 @@ MUTANTS = (
         "Raft._is_up_to_date",
         "max(self.configuration_index, self.leader_commit)",
         "self.configuration_index",
-        tests=(_NOTICE + "a_follower_behind_its_leaders_commit_index_dismisses_nobody[python]",),
+        tests=(_NOTICE + "follower_behind_the_leaders_commit_index_sends_no_removal_notice[python]",),
     ),
     Mutant(
         "what an earlier leader verified is acknowledged to the next",
@@ -540,7 +540,7 @@ MUTANTS = (
         "Raft._enter_term",
         "self._verified = 0",
         "pass",
-        tests=(_RULE + "what_an_earlier_leader_verified_is_not_acknowledged_to_the_next[python]",),
+        tests=(_RULE + "follower_does_not_acknowledge_to_a_new_leader_entries_matched_only_with_the_old_one[python]",),
     ),
     Mutant(
         "the directories of members that leave are forgotten in a joint phase",
@@ -548,7 +548,7 @@ MUTANTS = (
         "Configuration.enter_joint",
         "{**self.directory_ids, **target.directory_ids}",
         "{**target.directory_ids}",
-        tests=(_RULE + "in_a_joint_phase_a_leaving_voter_is_known_by_its_directory[python]",),
+        tests=(_RULE + "joint_configuration_keeps_the_directory_id_of_a_leaving_voter[python]",),
     ),
     Mutant(
         "a replica that repairs its log campaigns",
