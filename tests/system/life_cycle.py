@@ -1,9 +1,9 @@
-"""Plays the life of a cluster under kv and lock load, with the configuration file and commands of the manual.
+"""Runs a cluster's life cycle under kv and lock load, with the configuration file and commands of the manual.
 
     python tests/system/life_cycle.py [--old-python PATH] [--redis sentinel|cluster] [--only STEP ...]
 
-There are two lives.  The one on Sentinel begins with release 0.1.1, the one on Redis Cluster with 0.2.0.  The old
-release gets the file's values as options, and is upgraded; without that step a life begins with this release.
+There are two runs.  The run on Sentinel starts with release 0.1.1, the run on Redis Cluster with 0.2.0.  The old
+release gets the file's values as options, and is upgraded; without that step a run starts with this release.
 
 The script exits with 0 if the history is linearizable, no call failed, no write was lost or doubled, no replica
 diverged, and fencing tokens grew.  Otherwise it keeps the logs.  Without --old-python the old release is installed from
@@ -56,7 +56,7 @@ STEPS = (
     "Restore",
     "Lost quorum",
 )
-"""The sections of the page, and the methods of `Life`."""
+"""The section titles in the manual.  Each also names a method of `Life`."""
 RELEASES = {"sentinel": "892cfac", "cluster": "0d552a0"}
 IDS = ("n1", "n2", "n3")
 COMPRESSED_BACKUP = re.search(r"(?s)```sh\n(\(\n *set -eo pipefail\n[^`]*\n *raftplug backup - .*?)```", PAGE)[1]
@@ -67,7 +67,10 @@ SETTINGS = {"SNAPSHOT_ENTRIES": SNAPSHOT_ENTRIES, "KEEP_ENTRIES": 5, "DIGEST_ENT
 
 
 class Deployment:
-    """The processes of one life; `stack` ends them.  `releases` has an interpreter and environment for old and new."""
+    """The processes of one run; `stack` stops them.
+
+    `releases` maps "old" and "new" to an interpreter and its environment.
+    """
 
     def __init__(self, stack, directory, releases, shape):
         self.stack, self.directory, self.releases = stack, directory, releases
@@ -123,7 +126,7 @@ class Deployment:
             shutil.rmtree(self.directory / id)
 
     def shell(self, line, id="n1", code=0):
-        """Run a line of the page for the node `id`; return its output, or with `code=None` whether it succeeded."""
+        """Run a command of the manual for node `id`; return its output, or with `code=None` whether it succeeded."""
         assert line in PAGE, f"the page lacks: {line}"
         script = f'raftplug() {{ {shlex.quote(sys.executable)} -m raftplug "$@"; }}; '
         script += line.replace("--id n1", f"--id {id}")
@@ -163,7 +166,7 @@ class Deployment:
             self.advance(SNAPSHOT_ENTRIES // 2)
 
     def advance(self, entries):
-        """Wait until all running nodes have applied so many more entries in each group."""
+        """Wait until all running nodes have applied this many more entries in each group."""
         goals = {group: max(self.applied(group)) + entries for group in GROUPS}
         self.until(f"the indexes {goals}", lambda: all(min(self.applied(group)) >= goals[group] for group in GROUPS))
 
@@ -178,7 +181,8 @@ class Deployment:
         print(f"        {id} restarts with the {release} release, and gets snapshots from {leader}", flush=True)
         self.stop(id)
         self.lead(leader)
-        since = len(self.log(leader))  # Entries do not tell: a leader may put off snapshots after a backup.
+        # Watch the log instead of counting entries: a leader may postpone snapshots after a backup.
+        since = len(self.log(leader))
         made = [f"group {group}: snapshot made" for group in GROUPS]
         self.until("snapshots", lambda: min(map(self.log(leader)[since:].count, made)) >= 3)
         before = len(self.log(id))
@@ -189,7 +193,7 @@ class Deployment:
 
 
 class Life(Deployment):
-    """The steps, and the checks of what the clients saw.  An era is one run of the clients' programs."""
+    """The steps, and the checks of the clients' history.  An era is one run of the client programs."""
 
     def play(self, release, steps):
         self.release, self.history, self.highest = release, [], {"tokens": 0, "revisions": 0}
@@ -235,7 +239,7 @@ class Life(Deployment):
         self.refuse_mistakes()
 
     def refuse_mistakes(self):
-        """The upgraded cluster has described itself."""
+        """After the upgrade, a node refuses to start with the wrong state machine or cluster name."""
         self.stop("n1")
         for wrong, refusal in (
             (
@@ -249,7 +253,7 @@ class Life(Deployment):
         self.start("n1")
 
     def add_a_group(self):
-        """Backups work while only one node has the group, and it takes writes once two have."""
+        """Backups work while only one node has the new group, and the group accepts writes once two have it."""
         line = f'{ADDED} = "kv"'
         assert line in PAGE, f"the page lacks: {line}"
         with open(self.directory / "raftplug.toml", "a") as file:

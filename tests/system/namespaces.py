@@ -87,7 +87,7 @@ class Network:
 
 
 class Run:
-    """The cluster, a client beside each node, and their history."""
+    """The cluster, a client on each node's host, and the clients' history."""
 
     def __init__(self, over, seed, directory):
         self.is_tcp, self.random, self.directory = over == "tcp", random.Random(seed), directory
@@ -176,7 +176,7 @@ class Run:
         self.network.cut = (ways if outward else set()) | {way[::-1] for way in ways if inward}
 
     def faults(self, leader):
-        """By name: what begins it, and whether a majority must go on serving."""
+        """Map each fault's name to a function that injects it, and to whether a majority must keep serving."""
         network = self.network
         other = self.random.choice([host for host in NODES[1:] if host != leader])
         ways = self.random.sample(list(itertools.permutations(self.hosts, 2)), len(self.hosts))
@@ -207,7 +207,7 @@ class Run:
         return {**faults, "two servers killed": (lambda: self.kill(*self.random.sample(SERVERS, 2)), True)}
 
     def bulk(self):
-        """Entries that occupy a slow link for several election timeouts must cost no election."""
+        """Entries that occupy a slow link for several election timeouts must not cause an election."""
         term, began = self.recover()["term"], time.monotonic()
         self.network.rate = 250_000
         self.observer.propose({"op": "put", "key": "bulk", "value": os.urandom(400_000).hex()}, timeout=PATIENCE_S)
@@ -261,7 +261,7 @@ def main():
         run.stopped.set()
         run.observer.close()
         run.cluster.close()
-        run.judge()  # Safety also counts when progress failed.
+        run.judge()  # Check safety even if a liveness check has failed.
     shutil.rmtree(directory)
 
 

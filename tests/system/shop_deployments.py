@@ -69,7 +69,7 @@ class Deployment:
         wait_until(lambda: len(self.orders) >= goal, "more orders")
 
     def roll(self, step, release, shop):
-        """Return the code that the nodes run afterwards, and how often one has copied a state."""
+        """Roll out a release.  Return the code that the nodes then run, and how many state copies that caused."""
         before = self.nodes.copies()
         self.nodes.roll(release, shop)
         self.serve()

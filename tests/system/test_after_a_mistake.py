@@ -1,4 +1,7 @@
-"""The commands of the page "After a mistake", as a shell runs them, beside a production that keeps its later writes."""
+"""Runs the commands of the manual's page "After a mistake" in a shell.
+
+All tests share a three-node `production` cluster, which must keep the writes made after each mistake.
+"""
 
 import os
 import re
@@ -99,13 +102,13 @@ class Production(ExitStack):
         assert re.findall(r"(?m)^group (\w+):", pruned) == sorted(GROUPS)
 
     def archived(self, group, text):
-        """Wait for the entry with a text, and return its index."""
-        self.run("snapshot", "--group", group)  # It saves waiting for the archive's timer.
+        """Wait until an archived entry contains `text`, and return its index."""
+        self.run("snapshot", "--group", group)  # This avoids waiting for the archive's timer.
         pattern = rf"(?m)^ *(\d+) .*{re.escape(text)}"
         return wait_until(lambda: re.search(pattern, invoke("log", self.archive, "--group", group).stdout), text)[1]
 
     def follow(self, title, actual):
-        """Run a section's commands, with `actual` in place of the page's words, and compare their output."""
+        """Run a section's commands with the substitutions in `actual`, and compare their output with the page."""
         blocks = re.findall(r"(?s)```(console|sh)\n(.*?)```", section(PAGE, title).replace("\\\n", ""))
         transcript = "".join(text for language, text in blocks if language == "console")
         printed = self.paste("".join(typed(*block) for block in blocks), actual)
@@ -117,7 +120,7 @@ class Production(ExitStack):
         assert not (self.root / "past").exists()
 
     def paste(self, script, actual=()):
-        """Run lines of the page, with `actual` in place of its words.  Returns their output."""
+        """Run lines of the page with the substitutions in `actual`, and return their output."""
         actual = {**dict(actual), "/var/lib/raftplug/archive": shlex.quote(self.archive)}
         actual["raftplug "] = f"{shlex.quote(sys.executable)} -m raftplug "
         script = re.sub("|".join(actual), lambda word: actual[word[0]], script)
@@ -150,7 +153,7 @@ def now():
     return datetime.now().astimezone().isoformat()
 
 
-def test_a_deleted_prefix_comes_back_and_a_newer_value_stays(production):
+def test_documented_steps_recover_a_deleted_kv_prefix_and_keep_a_newer_value(production):
     kv = KV(production.client("default"), PATIENCE_S)
     kv.put(b"cfg/color", b"blue")
     kv.put(b"cfg/size", b"large")
@@ -164,7 +167,7 @@ def test_a_deleted_prefix_comes_back_and_a_newer_value_stays(production):
     assert '"compacted": 3' in production.run(*shlex.split(status))
 
 
-def test_a_dropped_table_comes_back_and_later_rows_of_others_stay(production):
+def test_documented_steps_recover_a_dropped_table_and_keep_later_rows_of_other_tables(production):
     def sql(*statements):
         return production.run("sql", "--group", "shop", *statements).split()
 
@@ -190,7 +193,7 @@ def test_a_dropped_table_comes_back_and_later_rows_of_others_stay(production):
     assert sql("SELECT group_concat(item) FROM (SELECT item FROM orders ORDER BY 1)")[-1] == "axe,saw"
 
 
-def test_a_doubled_debit_is_found_and_corrected(production):
+def test_documented_steps_correct_a_debit_that_a_bad_deployment_doubled(production):
     client = production.client("wallets")
 
     def call(key, *call):
@@ -217,7 +220,7 @@ def test_a_doubled_debit_is_found_and_corrected(production):
     assert re.findall(r"\d+", replayed) == ["95", "58"]
 
 
-def test_an_erasure_says_that_it_has_left_the_archive(production):
+def test_snapshot_erase_warns_that_the_archive_was_not_erased(production):
     done = succeeded(invoke("snapshot", "--group", "wallets", "--erase", "carol", "--json", **production.config))
     assert "the archive was not erased" in done.stderr
     assert all(f"{production.archive} on {id}" in done.stderr for id in PEERS)

@@ -36,7 +36,7 @@ def time_of(index):
 
 
 class History:
-    """A log with one entry a second, from which archives and backups are cut."""
+    """A log with one entry per second, from which the tests build archives and backups."""
 
     def __init__(self, transitions=range(1, 41), kind=TRANSITION, encode=codec.encode):
         self.log = core.Log()
@@ -81,7 +81,7 @@ def damage(path):
     path.write_bytes(data)
 
 
-def test_entries_are_selected_by_time_and_index_across_the_archives_of_two_nodes(tmp_path):
+def test_log_selects_entries_by_time_and_index_across_the_archives_of_two_nodes(tmp_path):
     both = tmp_path / "a", tmp_path / "b"
     History().archive(both[0], (1, 10), (25, 40))
     History().archive(both[1], (5, 12), (13, 30))
@@ -94,7 +94,7 @@ def test_entries_are_selected_by_time_and_index_across_the_archives_of_two_nodes
 
 
 @pytest.mark.parametrize("spoil", [damage, os.unlink])
-def test_missing_entries_fail_only_a_selection_that_may_include_them(tmp_path, spoil):
+def test_log_fails_on_missing_entries_only_if_the_selection_may_include_them(tmp_path, spoil):
     spoil(History().archive(tmp_path, (1, 10), (11, 20), (21, 30), (31, 40))[1])
     assert listed(tmp_path, code=1) == [*range(1, 11), *range(21, 41)]
     assert listed(tmp_path, "--since", time_of(15), code=1) == [*range(21, 41)]
@@ -102,7 +102,7 @@ def test_missing_entries_fail_only_a_selection_that_may_include_them(tmp_path, s
     assert listed(tmp_path, "--before", 11) == [*range(1, 11)]
 
 
-def test_a_key_is_found_in_every_form_of_request_but_not_among_arguments(tmp_path):
+def test_log_key_filter_matches_every_request_form_but_not_call_arguments(tmp_path):
     def forms(key, other):
         call = {"key": key, "call": ["pay", {"key": other, "call": []}]}
         transaction = {calls.ATOMICALLY: [{"key": "third", "call": ["pay"]}, call]}
@@ -124,7 +124,7 @@ def test_a_key_is_found_in_every_form_of_request_but_not_among_arguments(tmp_pat
 
 
 @pytest.mark.parametrize("is_terminal", [False, True])
-def test_bytes_can_be_searched_and_no_control_character_is_printed(tmp_path, monkeypatch, is_terminal):
+def test_log_prints_utf8_bytes_as_text_and_escapes_control_characters(tmp_path, monkeypatch, is_terminal):
     monkeypatch.setattr(output, "is_terminal", lambda: is_terminal)
     text = "\x1b]0;title\x07\x9b\x7f\u202e\r\n{0}"
     History([{text: [text.encode(), b"cfg/", b"\xff"]}]).archive(tmp_path)
@@ -133,7 +133,7 @@ def test_bytes_can_be_searched_and_no_control_character_is_printed(tmp_path, mon
     assert json.loads(line.partition("transition")[2]) == {text: [text, "cfg/", {"base64": "/w=="}]}
 
 
-def test_a_retry_and_an_inexact_time_are_marked(tmp_path):
+def test_log_marks_retried_requests_and_inexact_timestamps(tmp_path):
     def request(sequence):
         return core.encode_transition(0, 7, sequence, 0, codec.encode("debit"))
 
@@ -144,7 +144,7 @@ def test_a_retry_and_an_inexact_time_are_marked(tmp_path):
     assert "no exact time" in run("log", tmp_path, "--before", time_of(2)).stderr
 
 
-def test_an_unclear_selection_gets_one_error(tmp_path):
+def test_log_rejects_an_ambiguous_or_invalid_selection(tmp_path):
     History().archive(tmp_path)
     History().archive(tmp_path, (3, 4), cluster=THEIRS)
     theirs = tmp_path / THEIRS.hex()
@@ -173,14 +173,14 @@ def test_verify_reports_each_fault_once_even_if_another_copy_is_good(tmp_path):
         assert text in problem
 
 
-def test_verify_says_whether_other_files_cover_a_damaged_one(tmp_path):
+def test_verify_reports_whether_other_files_cover_a_corrupt_archive_file(tmp_path):
     for path, is_covered in zip(History().archive(tmp_path, (2, 9), (1, 10)), [True, False], strict=True):
         damage(path)
         done = run("verify", tmp_path)
         assert done.returncode == 1 and ("other files have all" in done.stderr) == is_covered
 
 
-def test_compressed_files_and_nested_copies_are_reported(tmp_path):
+def test_verify_and_log_report_unread_gzipped_files_and_nested_archives(tmp_path):
     _, newest = History().archive(tmp_path, (1, 10), (11, 20))
     History().archive(tmp_path / "copy")
     succeeded(run("verify", tmp_path, tmp_path / "copy"))
@@ -190,7 +190,7 @@ def test_compressed_files_and_nested_copies_are_reported(tmp_path):
         assert done.returncode == code and ".log.gz and 1 more are not read" in done.stderr
 
 
-def test_a_selection_that_begins_before_a_pruned_archive_gets_a_warning(tmp_path):
+def test_log_warns_if_the_selection_starts_before_the_oldest_archived_entry(tmp_path):
     History().archive(tmp_path, (11, 20))
     for words in [("--since", time_of(5)), ("--since", time_of(5), "--before", time_of(7)), ("--from", 5)]:
         assert f"begins only with entry 11 at {time_of(11)}" in run("log", tmp_path, *words).stderr
@@ -198,7 +198,7 @@ def test_a_selection_that_begins_before_a_pruned_archive_gets_a_warning(tmp_path
         assert not run("log", tmp_path, *words).stderr
 
 
-def test_a_backup_without_a_cluster_id_is_not_continued_by_a_cluster_restored_from_it(tmp_path):
+def test_restore_does_not_replay_an_archive_that_may_belong_to_another_cluster(tmp_path):
     History().archive(tmp_path, (21, 40), cluster=THEIRS)
     backup = History().backup(tmp_path / "backup", 20, cluster=b"")
     words = "restore", backup, "--archive", tmp_path, "--id", "n1", "--peers", "n1", "--data-dir", tmp_path / "n1"
@@ -208,7 +208,7 @@ def test_a_backup_without_a_cluster_id_is_not_continued_by_a_cluster_restored_fr
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_pruning_deletes_just_what_precedes_the_oldest_backup_of_that_cluster_and_group(tmp_path, seed):
+def test_prune_deletes_only_files_before_the_oldest_backup_of_the_same_cluster_and_group(tmp_path, seed):
     chance, history = random.Random(seed), History()
     for _node in range(3):
         ends = sorted(chance.sample(range(1, 40), 5))
@@ -224,20 +224,20 @@ def test_pruning_deletes_just_what_precedes_the_oldest_backup_of_that_cluster_an
     succeeded(run("verify", tmp_path))
 
 
-def test_pruning_keeps_the_file_that_ends_with_the_backup(tmp_path):
+def test_prune_keeps_the_archive_file_that_ends_at_the_backup_index(tmp_path):
     older, last = History().archive(tmp_path, (1, 19), (20, 20))
     succeeded(run("prune", History().backup(tmp_path / "backup", 20), "--archive", tmp_path))
     assert last.exists() and not older.exists()
 
 
 @pytest.mark.parametrize("first", [21, 22])
-def test_pruning_names_a_backup_that_the_archive_does_not_continue(tmp_path, first):
+def test_prune_warns_of_a_gap_between_the_backup_and_the_archive(tmp_path, first):
     History().archive(tmp_path, (first, 40))
     done = succeeded(run("prune", History().backup(tmp_path / "backup", 20), "--archive", tmp_path))
     assert ("cannot bring" in done.stderr) == (first == 22)
 
 
-def test_a_backup_on_standard_input_prunes_the_configured_archive_of_a_node(tmp_path):
+def test_prune_reads_a_backup_from_stdin_and_uses_the_configured_archive_dir(tmp_path):
     History().archive(tmp_path / "n2", (1, 10), (11, 40))
     (config := tmp_path / "raftplug.toml").write_text("[raftplug]\narchive_dir = './${id}'")
     backup = History().backup(tmp_path / "backup", 20).read_bytes()
@@ -246,14 +246,14 @@ def test_a_backup_on_standard_input_prunes_the_configured_archive_of_a_node(tmp_
 
 
 @pytest.mark.parametrize("is_ambiguous", [False, True])
-def test_a_backup_without_a_cluster_id_is_matched_by_its_checksum(tmp_path, is_ambiguous):
+def test_prune_matches_a_backup_without_a_cluster_id_by_checksum_unless_ambiguous(tmp_path, is_ambiguous):
     ours, _ = History().archive(tmp_path, (1, 10), (11, 40))
     theirs, _ = (History() if is_ambiguous else History(range(40))).archive(tmp_path, (1, 10), (11, 40), cluster=THEIRS)
     succeeded(run("prune", History().backup(tmp_path / "backup", 20, cluster=b""), "--archive", tmp_path))
     assert theirs.exists() and ours.exists() == is_ambiguous
 
 
-def test_nothing_is_pruned_in_doubt(tmp_path):
+def test_prune_deletes_nothing_if_a_backup_is_corrupt_missing_or_unrelated(tmp_path):
     history = History()
     files = history.archive(tmp_path, (1, 10), (11, 40))
     good = history.backup(tmp_path / "good", 30)
@@ -282,7 +282,7 @@ def test_nothing_is_pruned_in_doubt(tmp_path):
         ("before upgrade.backup", 1, 11),
     ],
 )
-def test_the_backup_script_prunes_up_to_the_oldest_backup_that_it_keeps(tmp_path, older, keep, oldest_entry):
+def test_backup_script_prunes_the_archive_up_to_the_oldest_retained_backup(tmp_path, older, keep, oldest_entry):
     history, archive = History(), tmp_path / "archive"
     history.archive(archive, (1, 10), (11, 20), (21, 40))
     history.backup(tmp_path / older, 15)
@@ -297,7 +297,7 @@ def test_the_backup_script_prunes_up_to_the_oldest_backup_that_it_keeps(tmp_path
     assert listed(archive)[0] == oldest_entry
 
 
-def test_a_piped_log_has_names_as_they_were_typed_but_no_control_characters(tmp_path):
+def test_piped_log_output_keeps_unicode_and_escapes_control_characters(tmp_path):
     History(["Zürich", "東京".encode(), "\x1b\x9b\u202e"]).archive(tmp_path)
     values = [line.split()[-1] for line in run("log", tmp_path).stdout.splitlines()[1:]]
     assert values == ['"Zürich"', '"東京"', r'"\u001b\u009b\u202e"']

@@ -1,4 +1,7 @@
-"""Bad input: one line on stderr that says what and what to do, exit code 1 or 2, no traceback, nothing half done."""
+"""Commands reject bad input with exit code 1 or 2, no traceback and no partial changes.
+
+They print one line on stderr, which names the mistake and the remedy.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +32,7 @@ CLIENTS = [
 
 
 def node(directory: Path, url: str, *more: str, id: str = "n1", peers: str = "n1", group: str = "g") -> Any:
-    """Run a node that is to be bootstrapped, unless `more` says otherwise, and must refuse."""
+    """Run a node that is expected to refuse to start.  It gets --bootstrap unless `more` has the marker "--used"."""
     bootstrap = () if "--used" in more else ("--bootstrap",)
     more = tuple(word for word in more if word != "--used")
     machine = () if "--machine" in more else ("--machine", "kv")
@@ -39,13 +42,13 @@ def node(directory: Path, url: str, *more: str, id: str = "n1", peers: str = "n1
 
 
 def files(directory: Path) -> dict[str, bytes]:
-    """Everything in a node's directory."""
+    """The content of each file in a node's directory, by name."""
     return {path.name: path.read_bytes() for path in directory.iterdir()}
 
 
 @pytest.fixture
 def used(cluster: Cluster) -> Path:
-    """The data directory of n1 of group "g", stopped."""
+    """The data directory of the stopped node n1 of group "g"."""
     options = (
         "--id",
         "n1",
@@ -65,7 +68,7 @@ def used(cluster: Cluster) -> Path:
 
 @pytest.fixture
 def http_server() -> Iterator[str]:
-    """Something that listens and is no Redis."""
+    """A redis:// URL at which an HTTP server listens."""
 
     class Handler(BaseHTTPRequestHandler):
         def log_message(self, *_: Any) -> None:
@@ -81,16 +84,18 @@ def http_server() -> Iterator[str]:
             thread.join()
 
 
-# -- what a node is told ---------------------------------------------------------------------------------------------
+# -- node options ----------------------------------------------------------------------------------------------------
 
 
-def test_an_unknown_machine_is_named_with_those_that_there_are(server: EmbeddedServer, tmp_path: Path) -> None:
+def test_node_rejects_an_unknown_machine_and_lists_the_installed_machines(
+    server: EmbeddedServer, tmp_path: Path
+) -> None:
     refused(node(tmp_path / "n1", server.url, "--machine", "kvs"), 2, "'kvs'", "did you mean 'kv'?", "installed: ")
     assert list(tmp_path.iterdir()) == []
 
 
 @pytest.mark.parametrize("peers", ["n2,n3", "n1,n1", "n1,,n2", "n1,n/2", ""])
-def test_peers_that_cannot_be_are_refused(server: EmbeddedServer, tmp_path: Path, peers: str) -> None:
+def test_node_rejects_an_invalid_peer_list(server: EmbeddedServer, tmp_path: Path, peers: str) -> None:
     line = refused(node(tmp_path / "n1", server.url, peers=peers), 2)
     if peers == "n2,n3":
         assert "'n1' itself is missing" in line
@@ -100,24 +105,26 @@ def test_peers_that_cannot_be_are_refused(server: EmbeddedServer, tmp_path: Path
 @pytest.mark.parametrize(
     ("option", "value"), [("--id", "~n"), ("--group", "a b"), ("--prefix", "a{b"), ("--core", "c")]
 )
-def test_names_that_cannot_be_are_refused(server: EmbeddedServer, tmp_path: Path, option: str, value: str) -> None:
+def test_node_rejects_an_invalid_id_group_prefix_or_core(
+    server: EmbeddedServer, tmp_path: Path, option: str, value: str
+) -> None:
     refused(node(tmp_path / "n1", server.url, option, value), 2, value)
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_new_directory_without_bootstrap_is_refused_and_not_made(server: EmbeddedServer, tmp_path: Path) -> None:
+def test_node_refuses_to_create_a_data_directory_without_bootstrap(server: EmbeddedServer, tmp_path: Path) -> None:
     refused(node(tmp_path / "n1", server.url, "--used"), 1, "n1", "--bootstrap")
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_data_directory_that_is_a_file_is_refused(server: EmbeddedServer, tmp_path: Path) -> None:
+def test_node_rejects_a_data_directory_that_is_a_file(server: EmbeddedServer, tmp_path: Path) -> None:
     (tmp_path / "n1").write_text("mine")
     refused(node(tmp_path / "n1", server.url), 2, "n1")
     assert (tmp_path / "n1").read_text() == "mine"
 
 
 @pytest.mark.parametrize("missing", ["--id", "--redis", "--machine", "--data-dir"])
-def test_a_missing_option_is_named(missing: str, tmp_path: Path) -> None:
+def test_node_names_a_missing_required_option(missing: str, tmp_path: Path) -> None:
     given = {"--id": "n1", "--redis": REFUSED_URL, "--machine": "kv", "--data-dir": str(tmp_path / "n1")}
     del given[missing]
     refused(raftplug("node", *[word for pair in given.items() for word in pair]), 2, missing)
@@ -127,24 +134,26 @@ def test_a_missing_option_is_named(missing: str, tmp_path: Path) -> None:
 # -- the data directory ----------------------------------------------------------------------------------------------
 
 
-def test_a_data_directory_of_another_node_is_refused_unchanged(server: EmbeddedServer, used: Path) -> None:
+def test_node_rejects_another_nodes_data_directory_without_changing_it(server: EmbeddedServer, used: Path) -> None:
     before = files(used)
     refused(node(used, server.url, "--used", id="n2"), 1, "'n1'", "'n2'")
     assert files(used) == before
 
 
-def test_a_directory_of_other_groups_with_bootstrap_is_refused_unchanged(server: EmbeddedServer, used: Path) -> None:
+def test_bootstrap_rejects_a_data_directory_of_other_groups_without_changing_it(
+    server: EmbeddedServer, used: Path
+) -> None:
     before = files(used)
     refused(node(used, server.url, group="h"), 1, "none of the given groups")
     assert files(used) == before
 
 
-def test_a_directory_without_the_group_is_refused(server: EmbeddedServer, used: Path) -> None:
+def test_node_rejects_a_group_that_its_data_directory_does_not_contain(server: EmbeddedServer, used: Path) -> None:
     refused(node(used, server.url, "--used", group="h"), 2, "'h'", "its groups are: g")
 
 
 @pytest.mark.parametrize("damage", ["header", "cut", "empty", "garbage"])
-def test_a_damaged_file_is_named_and_left_alone(server: EmbeddedServer, used: Path, damage: str) -> None:
+def test_node_names_a_corrupt_data_file_without_changing_it(server: EmbeddedServer, used: Path, damage: str) -> None:
     path = min(used.glob("*.a"))
     data = bytearray(path.read_bytes())
     if damage == "header":
@@ -160,10 +169,10 @@ def test_a_damaged_file_is_named_and_left_alone(server: EmbeddedServer, used: Pa
     assert path.read_bytes() == data
 
 
-# -- the Redis -------------------------------------------------------------------------------------------------------
+# -- Redis -----------------------------------------------------------------------------------------------------------
 
 
-def test_a_node_does_not_begin_without_its_redis_and_waits_for_it(tmp_path: Path) -> None:
+def test_node_waits_for_an_unreachable_redis_without_creating_its_data_directory(tmp_path: Path) -> None:
     options = ("--id", "n1", "--peers", "n1", "--bootstrap", "--machine", "kv", "--data-dir", str(tmp_path / "n1"))
     waiting = Running(tmp_path / "log", "node", *options, "--redis", REFUSED_URL)
     try:
@@ -173,12 +182,12 @@ def test_a_node_does_not_begin_without_its_redis_and_waits_for_it(tmp_path: Path
     assert [path.name for path in tmp_path.iterdir()] == ["log"]
 
 
-def test_a_node_does_not_begin_at_a_port_that_is_no_redis(http_server: str, tmp_path: Path) -> None:
+def test_node_refuses_to_start_if_the_server_is_not_redis(http_server: str, tmp_path: Path) -> None:
     refused(node(tmp_path / "n1", http_server), 1, "Redis", http_server.removeprefix("redis://"))
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_node_does_not_begin_with_a_wrong_password(tmp_path: Path) -> None:
+def test_node_refuses_to_start_with_a_wrong_or_missing_redis_password(tmp_path: Path) -> None:
     with EmbeddedServer(arguments=("--requirepass", "right")) as server:
         line = refused(node(tmp_path / "n1", f"redis://:wrong@127.0.0.1:{server.port}"), 1, "password")
         assert "wrong@" not in line
@@ -188,7 +197,9 @@ def test_a_node_does_not_begin_with_a_wrong_password(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("where", ["inbox", "directory"])
 @pytest.mark.usefixtures("no_fakeredis")
-def test_a_key_of_another_type_is_named_and_left_alone(server: EmbeddedServer, tmp_path: Path, where: str) -> None:
+def test_node_names_a_redis_key_of_the_wrong_type_without_changing_it(
+    server: EmbeddedServer, tmp_path: Path, where: str
+) -> None:
     inbox = f"raftplug:{{{names_digest('g', ['n1']).hex()[:16]}/n1}}:inbox"
     key = inbox if where == "inbox" else "raftplug:directory"
     with redis.Redis(port=server.port) as client:
@@ -204,7 +215,7 @@ def test_a_key_of_another_type_is_named_and_left_alone(server: EmbeddedServer, t
     ids=["bare", "scheme", "port", "host"],
 )
 @pytest.mark.parametrize("command", ["node", "read"])
-def test_an_address_that_cannot_be_is_refused(tmp_path: Path, url: str, command: str) -> None:
+def test_node_and_read_reject_a_malformed_or_unsupported_url(tmp_path: Path, url: str, command: str) -> None:
     if command == "node":
         refused(node(tmp_path / "n1", url), 2)
     else:
@@ -213,19 +224,19 @@ def test_an_address_that_cannot_be_is_refused(tmp_path: Path, url: str, command:
 
 
 @pytest.mark.parametrize("arguments", CLIENTS, ids=lambda arguments: arguments[0])
-def test_a_client_says_that_its_redis_is_unreachable(arguments: tuple[str, ...]) -> None:
+def test_client_commands_report_an_unreachable_redis(arguments: tuple[str, ...]) -> None:
     command, *more = arguments
     refused(raftplug(command, "--redis", REFUSED_URL, *more), 1, REFUSED)
 
 
 @pytest.mark.parametrize("arguments", CLIENTS, ids=lambda arguments: arguments[0])
-def test_a_client_says_that_it_talks_to_no_redis(arguments: tuple[str, ...], http_server: str) -> None:
+def test_client_commands_report_a_server_that_is_not_redis(arguments: tuple[str, ...], http_server: str) -> None:
     command, *more = arguments
     refused(raftplug(command, "--redis", http_server, *more), 1, "Redis")
 
 
 @pytest.mark.parametrize("arguments", CLIENTS, ids=lambda arguments: arguments[0])
-def test_a_client_says_that_its_password_is_wrong_and_does_not_repeat_it(arguments: tuple[str, ...]) -> None:
+def test_client_commands_report_a_wrong_redis_password_without_printing_it(arguments: tuple[str, ...]) -> None:
     command, *more = arguments
     with EmbeddedServer(arguments=("--requirepass", "right")) as server:
         line = refused(raftplug(command, "--redis", f"redis://:wrong@127.0.0.1:{server.port}", *more), 1, "password")
@@ -234,7 +245,7 @@ def test_a_client_says_that_its_password_is_wrong_and_does_not_repeat_it(argumen
 
 @pytest.mark.parametrize("arguments", CLIENTS, ids=lambda arguments: arguments[0])
 @pytest.mark.usefixtures("no_fakeredis")
-def test_a_client_says_that_the_directory_is_a_key_of_another_type(
+def test_client_commands_report_a_redis_directory_key_of_the_wrong_type(
     arguments: tuple[str, ...], server: EmbeddedServer
 ) -> None:
     command, *more = arguments
@@ -244,7 +255,7 @@ def test_a_client_says_that_the_directory_is_a_key_of_another_type(
 
 
 @pytest.mark.parametrize("arguments", CLIENTS, ids=lambda arguments: arguments[0])
-def test_a_client_says_that_nobody_carries_the_group(arguments: tuple[str, ...], server: EmbeddedServer) -> None:
+def test_client_commands_report_a_group_that_no_node_hosts(arguments: tuple[str, ...], server: EmbeddedServer) -> None:
     command, *more = arguments
     refused(raftplug(command, "--redis", server.url, "--group", "nobody", *more), 1, "'nobody'", "prefix")
 
@@ -266,7 +277,9 @@ def test_a_client_says_that_nobody_carries_the_group(arguments: tuple[str, ...],
     ],
     ids=["cut", "quotes", "comma", "empty", "nan", "deep", "long"],
 )
-def test_malformed_json_is_refused_with_its_position(command: str, text: str, words: tuple[str, ...]) -> None:
+def test_propose_and_read_reject_malformed_json_with_its_position_or_cause(
+    command: str, text: str, words: tuple[str, ...]
+) -> None:
     refused(raftplug(command, "--redis", REFUSED_URL, "--", text), 2, *words)
 
 
@@ -280,7 +293,7 @@ def test_malformed_json_is_refused_with_its_position(command: str, text: str, wo
     ],
     ids=["large-int", "surrogate", "deep", "over-the-limit"],
 )
-def test_a_transition_that_cannot_be_encoded_or_is_over_the_limit_is_refused(
+def test_propose_rejects_an_unencodable_or_oversized_transition(
     text: str, words: tuple[str, ...], tmp_path: Path
 ) -> None:
     done = raftplug("propose", "--redis", REFUSED_URL, "--json", "-", stdin=f"{text}\n")
@@ -292,22 +305,22 @@ def test_a_transition_that_cannot_be_encoded_or_is_over_the_limit_is_refused(
 
 
 @pytest.mark.parametrize("value", ["0", "-1", "nan", "inf", "soon"])
-def test_a_time_that_cannot_be_is_refused(value: str) -> None:
+def test_read_rejects_an_invalid_timeout(value: str) -> None:
     refused(raftplug("read", "--redis", REFUSED_URL, "--timeout", value, "{}"), 2, "--timeout", value)
 
 
-def test_a_session_name_that_cannot_be_is_refused() -> None:
+def test_propose_rejects_an_empty_or_overlong_session_name() -> None:
     refused(raftplug("propose", "--redis", REFUSED_URL, "--session", "", "{}"), 2, "session")
     refused(raftplug("propose", "--redis", REFUSED_URL, "--session", "x" * 300, "{}"), 2, "session")
 
 
-def test_an_unknown_core_in_the_environment_is_refused(server: EmbeddedServer, tmp_path: Path) -> None:
+def test_node_rejects_an_unknown_core_in_the_environment(server: EmbeddedServer, tmp_path: Path) -> None:
     options = ("--id", "n1", "--peers", "n1", "--redis", server.url, "--data-dir", str(tmp_path / "n1"))
     refused(raftplug("node", *options, "--machine", "kv", "--bootstrap", RAFTPLUG_CORE="rust"), 2, "RAFTPLUG_CORE=rust")
     assert list(tmp_path.iterdir()) == []
 
 
-def test_what_was_refused_once_works_when_it_is_mended(cluster: Cluster, http_server: str) -> None:
+def test_cluster_bootstraps_after_a_failed_start_with_a_wrong_redis_url(cluster: Cluster, http_server: str) -> None:
     refused(node(cluster.directory / "n1", http_server), 1)
     cluster.start("n1", "n2", "n3", bootstrap=True)
     succeeded(cluster.run("propose", '{"op":"put","key":"k","value":1}'))

@@ -1,4 +1,4 @@
-"""The typical loads that machines declare for `raftplug bench`: every write succeeds and does work."""
+"""The typical loads that state machines declare for `raftplug bench`: every write succeeds and has an effect."""
 
 import runpy
 from contextlib import closing
@@ -19,7 +19,7 @@ ACCEPTED = 0
 
 
 def results_of(make, count):
-    """Apply the start of a machine's load, while ten seconds pass for each hundred transitions."""
+    """Apply the first `count` transitions of a machine's load, advancing the clock by ten seconds per hundred."""
     load = typical_load(driven(make()))
     replica = Replica(make)
     outcomes = []
@@ -49,19 +49,19 @@ def ask(replica, query):
 
 
 @pytest.mark.slow
-def test_kv_overwrites_a_bounded_set_of_keys(run):
+def test_kv_load_overwrites_a_bounded_set_of_keys(run):
     _, replica = run("kv", 10_100)
     assert "b'value-10007'" in repr(ask(replica, {"op": "range", "key": b"key-7"}))
 
 
-def test_the_load_of_kv_is_what_its_client_sends(run):
+def test_kv_load_uses_the_same_put_request_as_the_kv_client(run):
     _, replica = run("kv", 0)
     from raftplug_kv.client import put
 
     assert typical_load(replica.machine)(10_007) == put(b"key-7", b"value-10007")
 
 
-def test_primitives_grants_and_releases_every_lock(run):
+def test_primitives_load_acquires_and_releases_every_lock(run):
     results, _ = run("primitives", 3_300)
     assert all(grant["token"] for grant in results[0::3])
     assert all(after == before + 1 for before, after in results[1::3])
@@ -69,7 +69,7 @@ def test_primitives_grants_and_releases_every_lock(run):
 
 
 @pytest.mark.slow
-def test_the_queue_delivers_and_deletes_every_job(run):
+def test_queue_load_delivers_and_deletes_its_jobs(run):
     results, replica = run("queue", 6_200)
     deliveries = [result for result in results if isinstance(result, list)]
     assert len(deliveries) == 2_066 and all(len(jobs) == 1 for jobs in deliveries)
@@ -77,14 +77,14 @@ def test_the_queue_delivers_and_deletes_every_job(run):
 
 
 @pytest.mark.slow
-def test_sqlite_changes_a_row_with_every_statement(run):
+def test_sqlite_load_changes_one_row_with_every_statement(run):
     results, _ = run("sqlite", 10_100)
     assert not any("error" in statement for result in results for statement in result)
     assert all(result[0]["changes"] == 1 for result in results[1:])
 
 
 @pytest.mark.parametrize("kind", ["machine", "service"])
-def test_a_new_plugin_has_a_load_that_counts(kind, tmp_path, monkeypatch):
+def test_load_of_a_generated_plugin_increments_its_counter(kind, tmp_path, monkeypatch):
     new_plugin.write(tmp_path / "raftplug-loaded", kind)
     monkeypatch.syspath_prepend(tmp_path / "raftplug-loaded")
     module = runpy.run_path(str(tmp_path / "raftplug-loaded" / "raftplug_loaded.py"))
@@ -114,20 +114,20 @@ class LoadedTill(Till):
 
 
 @pytest.mark.parametrize("make", [LoadedTill, keyed(LoadedTill)], ids=["class", "keyed"])
-def test_the_calls_of_a_class_have_types_and_may_rely_on_earlier_ones(make):
+def test_load_of_a_replicated_class_may_use_typed_arguments_and_depend_on_earlier_calls(make):
     with closing(Factory.of(make)) as factory:
         results, _ = results_of(factory, 400)
     assert len(results) == 400
 
 
-def test_a_load_changes_neither_the_methods_nor_the_state_of_a_class():
+def test_declaring_a_load_changes_neither_the_read_methods_nor_the_state_of_a_class():
     plain, loaded = Replica(Till), Replica(LoadedTill)
     assert declares_load(loaded.machine) and not declares_load(plain.machine)
     assert loaded.machine.state.definition.reads == plain.machine.state.definition.reads
     assert repr(loaded.data()).replace("LoadedTill", "Till") == repr(plain.data())
 
 
-def test_a_load_that_fails_is_named():
+def test_typical_load_raises_invalid_argument_if_the_load_method_fails():
     class Broken:
         def __raftplug_load__(self, number):
             return 1 / number

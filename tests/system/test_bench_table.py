@@ -1,4 +1,4 @@
-"""The comparison of the cores: how its runs are taken, and how the table and the plot show them."""
+"""The comparison of the two cores in `raftplug bench`: the order of its runs, its table and its plot."""
 
 import re
 from contextlib import contextmanager
@@ -29,18 +29,18 @@ def report_of(names, **runs):
     ],
     ids=["outliers", "a drifting host", "medians outside the quartiles", "less is better"],
 )
-def test_the_spread_is_that_of_the_pairs_and_holds_the_speed_up(name, python, cython, shown):
+def test_spread_comes_from_paired_runs_and_always_includes_the_speed_up(name, python, cython, shown):
     assert table.screen(report_of([name], python=python, cython=cython))[3].split()[-2:] == shown
 
 
-def test_the_trivial_machine_is_explained_only_beside_speed_ups():
+def test_table_has_the_note_on_compilation_only_if_both_cores_were_measured():
     both = table.screen(report_of(table.ROWS, python=[2e6] * 3, cython=[2e7] * 3))
     alone = table.screen(report_of(table.ROWS, python=[1] * 3))
     assert "Only raftplug is compiled" in str(both) and max(map(len, both)) <= 80
     assert "Only raftplug is compiled" not in str(alone) and alone[3].split()[-3:] == ["-"] * 3
 
 
-def test_the_clusters_run_at_once_and_take_turns_after_a_warm_up(monkeypatch):
+def test_comparison_keeps_both_clusters_running_and_alternates_runs_after_a_warm_up(monkeypatch):
     running, turns = set(), []
 
     @contextmanager
@@ -63,13 +63,13 @@ def test_the_clusters_run_at_once_and_take_turns_after_a_warm_up(monkeypatch):
     assert [each.runs[:3] for each in report.records if each.name == "throughput"] == [[3, 5, 7], [4, 6, 8]]
 
 
-def test_the_counted_votes_elect_their_candidate(core):
+def test_vote_counting_benchmark_elects_every_candidate(core):
     assert parts.election_over(5)(core, b"") > 0  # It raises unless every candidate leads.
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("full", [False, True])
-def test_the_plot_has_a_panel_for_each_row_and_curves_on_request(tmp_path, full):
+def test_plot_has_a_panel_for_each_table_row_and_adds_curves_only_if_full(tmp_path, full):
     import_large("matplotlib")
     report = report_of(["elections", "throughput", "trivial_throughput"], python=[1, 1, 1], cython=[2, 3, 4])
     report.add("e2e", "tcp.throughput", [1, 2, 3], "entries/s", core="cython", window=64)

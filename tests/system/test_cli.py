@@ -1,4 +1,8 @@
-"""The command line, as real processes on a real server."""
+"""Tests for the commands `node`, `propose`, `read`, `status` and `doctor`, with real processes and a real server.
+
+The fixture `three` runs three node processes, and `one` runs a single node in this process.  A "load" is a run of
+`raftplug propose -`, which reads one transition per line from stdin.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +48,7 @@ def three(cluster: Cluster) -> Cluster:
 
 @pytest.fixture
 def one(cluster: Cluster, tmp_path: Path) -> Iterator[tuple[str, ...]]:
-    """A group "g" of one node in this process, for tests of other commands: the options that name it."""
+    """Run a single-node group "g" in this process, and yield the command-line options that address it."""
     url = cluster.server.url
     with Node("n1", peers=["n1"], url=url, groups={"g": "kv"}, data_dir=tmp_path / "solo", bootstrap=True) as node:
         wait_until(lambda: node.is_leader, "it leads")
@@ -67,13 +71,13 @@ def read(options: tuple[str, ...], key: str) -> Any:
     return json.loads(succeeded(invoke("read", *options, get(key))).stdout)
 
 
-# -- the whole story -----------------------------------------------------------------------------------------------
+# -- end to end ------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(240)
 @pytest.mark.every_commit
-def test_what_was_acknowledged_survives_the_leader_and_its_return(cluster: Cluster, core: SimpleNamespace) -> None:
+def test_acknowledged_writes_survive_killing_and_restarting_the_leader(cluster: Cluster, core: SimpleNamespace) -> None:
     cluster.start(*PEERS, bootstrap=True, core=core.name)
     assert cluster.propose({"op": "put", "key": "alice", "value": [1, {"deep": None}]}) is None
     assert cluster.propose({"op": "append", "key": "log", "value": "a"}) == "a"
@@ -102,7 +106,7 @@ def test_what_was_acknowledged_survives_the_leader_and_its_return(cluster: Clust
 
 @pytest.mark.slow
 @pytest.mark.timeout(240)
-def test_everything_acknowledged_is_there_after_all_nodes_were_killed(three: Cluster) -> None:
+def test_acknowledged_writes_survive_killing_all_nodes(three: Cluster) -> None:
     for number in range(3):
         three.propose({"op": "append", "key": "log", "value": str(number)})
     three.kill(*PEERS)
@@ -115,7 +119,7 @@ def test_everything_acknowledged_is_there_after_all_nodes_were_killed(three: Clu
 
 @pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_a_signal_stops_a_node_cleanly(cluster: Cluster, number: signal.Signals) -> None:
+def test_node_shuts_down_gracefully_on_sigterm_and_sigint(cluster: Cluster, number: signal.Signals) -> None:
     cluster.start("n1", bootstrap=True)
     node = cluster.nodes["n1"]
     assert node.end(number) == 0
@@ -125,7 +129,7 @@ def test_a_signal_stops_a_node_cleanly(cluster: Cluster, number: signal.Signals)
 
 
 @pytest.mark.slow
-def test_a_node_tells_which_core_it_runs_and_who_leads(three: Cluster) -> None:
+def test_node_logs_its_core_and_the_current_leader(three: Cluster) -> None:
     leader = three.leader()
     three.nodes[leader].wait_for_line(rf"^{leader}: leads in term \d+$")
     for name in set(PEERS) - {leader}:
@@ -135,7 +139,7 @@ def test_a_node_tells_which_core_it_runs_and_who_leads(three: Cluster) -> None:
 
 
 @pytest.mark.slow
-def test_peers_that_differ_from_the_stored_membership_are_warned_of(cluster: Cluster) -> None:
+def test_node_warns_if_peers_differ_from_the_stored_membership(cluster: Cluster) -> None:
     cluster.start("n1", bootstrap=True)
     cluster.kill("n1")
     where = ("--id", "n1", "--machine", "kv", "--data-dir", str(cluster.directory / "n1"))
@@ -153,7 +157,7 @@ def test_a_second_process_on_a_data_directory_is_refused(cluster: Cluster) -> No
 
 
 @pytest.mark.slow
-def test_a_node_accepts_a_server_that_evicts(tmp_path: Path) -> None:
+def test_node_does_not_warn_about_a_redis_eviction_policy(tmp_path: Path) -> None:
     with EmbeddedServer(arguments=("--maxmemory-policy", "allkeys-lru")) as server:
         cluster = Cluster(server, tmp_path)
         try:
@@ -164,7 +168,9 @@ def test_a_node_accepts_a_server_that_evicts(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_node_that_stops_by_itself_says_why_in_one_line(server: EmbeddedServer, tmp_path: Path) -> None:
+def test_node_stopped_by_a_state_machine_error_prints_the_cause_in_one_line(
+    server: EmbeddedServer, tmp_path: Path
+) -> None:
     plugin = tmp_path / "plugin"  # Installed by being on the path: a module, and the metadata that names it.
     metadata = plugin / "broken-1.dist-info"
     metadata.mkdir(parents=True)
@@ -204,7 +210,7 @@ def test_a_node_that_stops_by_itself_says_why_in_one_line(server: EmbeddedServer
 
 
 @pytest.mark.slow
-def test_results_are_json_and_wrapped_when_an_object_is_asked_for(one: tuple[str, ...]) -> None:
+def test_propose_and_read_print_json_and_wrap_it_in_an_object_with_the_json_option(one: tuple[str, ...]) -> None:
     assert succeeded(raftplug("propose", *one, append("k", "é"))).stdout == '"\\u00e9"\n'
     assert json.loads(succeeded(invoke("propose", *one, "--json", append("k", "!"))).stdout) == {"result": "é!"}
     assert json.loads(succeeded(invoke("read", *one, "--json", get("k"))).stdout) == {"result": "é!"}
@@ -217,12 +223,12 @@ def test_bytes_in_a_result_are_shown_in_base64(one: tuple[str, ...]) -> None:
     assert read(one, "k") == [{"base64": "AP8="}]
 
 
-def test_what_the_machine_raises_is_the_result(one: tuple[str, ...]) -> None:
+def test_propose_and_read_report_a_state_machine_exception_as_an_error(one: tuple[str, ...]) -> None:
     refused(invoke("propose", *one, '{"op":"what"}'), 1, "ValueError", "op must be one of")
     refused(invoke("read", *one, '{"op":"what"}'), 1, "ValueError", "op must be one of")
 
 
-def test_a_transition_in_a_named_session_is_executed_once(one: tuple[str, ...]) -> None:
+def test_propose_repeated_in_a_named_session_executes_the_transition_once(one: tuple[str, ...]) -> None:
     for _ in range(2):
         succeeded(invoke("propose", *one, "--session", "s", append("k", "x")))
     assert read(one, "k") == "x"
@@ -236,7 +242,7 @@ def test_a_redis_url_may_come_from_the_environment(one: tuple[str, ...]) -> None
 
 
 @pytest.mark.slow
-def test_a_load_counts_blank_lines_and_proposes_none(one: tuple[str, ...]) -> None:
+def test_propose_from_stdin_counts_blank_lines_but_does_not_propose_them(one: tuple[str, ...]) -> None:
     lines = f"{append('k', 'a')}\n\n  \r\n{append('k', 'b')}"
     done = succeeded(raftplug("propose", *one, "--window", "1", "--json", "-", stdin=lines))
     report = json.loads(done.stdout)
@@ -247,7 +253,7 @@ def test_a_load_counts_blank_lines_and_proposes_none(one: tuple[str, ...]) -> No
 
 
 @pytest.mark.slow
-def test_a_load_from_a_pipe_stops_at_a_bad_line_and_goes_on_once_it_is_corrected(one: tuple[str, ...]) -> None:
+def test_propose_from_a_pipe_stops_at_a_bad_line_and_resumes_in_the_same_session(one: tuple[str, ...]) -> None:
     good = [append("k", f"{number},") for number in range(5)]
     done = raftplug("propose", *one, "--json", "--window", "1", "-", stdin="\n".join([*good[:3], '{"op":', *good[4:]]))
     line = refused(done, 2, "line 4", "not JSON", "column 7", "--session load-")
@@ -266,11 +272,11 @@ def test_a_load_from_a_pipe_stops_at_a_bad_line_and_goes_on_once_it_is_corrected
     "bad", ["{", "NaN", "1e999", '"' + "x" * (2 << 20) + '"', str(1 << 70), "9" * 5000, "[" * 5000]
 )
 @pytest.mark.slow
-def test_a_load_from_a_file_with_a_bad_line_proposes_nothing(tmp_path: Path, bad: str) -> None:
+def test_propose_from_a_file_sends_nothing_if_any_line_is_invalid(tmp_path: Path, bad: str) -> None:
     path = tmp_path / "lines"
     path.write_text(f"{put('k', 1)}\n{bad}\n")
     with path.open() as file:
-        done = subprocess.run(  # The address leads nowhere: it must not even be asked.
+        done = subprocess.run(  # Nothing listens at this URL, so the command must fail before it connects.
             [sys.executable, "-m", "raftplug", "propose", "--redis", REFUSED_URL, "-"],
             stdin=file,
             capture_output=True,
@@ -282,7 +288,7 @@ def test_a_load_from_a_file_with_a_bad_line_proposes_nothing(tmp_path: Path, bad
 
 
 @pytest.mark.slow
-def test_a_line_that_the_machine_refuses_is_emptied_and_the_load_goes_on(one: tuple[str, ...]) -> None:
+def test_propose_from_stdin_resumes_after_a_rejected_line_is_replaced_by_a_blank_line(one: tuple[str, ...]) -> None:
     lines = [append("k", "a"), '{"op":"what"}', append("k", "b")]
     load = ("propose", *one, "--session", "s", "--window", "1", "-")
     refused(raftplug(*load, stdin="\n".join(lines)), 1, "line 2", "ValueError", "blank line")
@@ -291,7 +297,7 @@ def test_a_line_that_the_machine_refuses_is_emptied_and_the_load_goes_on(one: tu
     assert read(one, "k") == "ab"
 
 
-def test_a_load_quotes_the_error_of_a_state_machine_unchanged(tmp_path: Path) -> None:
+def test_propose_from_stdin_quotes_a_state_machine_error_unchanged(tmp_path: Path) -> None:
     text = "give key= or open a new client"
 
     class Refusing(StateMachine):
@@ -317,7 +323,7 @@ def numbers(client: Client, keys: int) -> list[int]:
 
 @pytest.mark.timeout(300)
 @pytest.mark.slow
-def test_a_load_whose_leader_is_killed_executes_each_line_once_however_often_it_is_run(cluster: Cluster) -> None:
+def test_propose_from_stdin_executes_each_line_once_despite_a_leader_kill_and_a_rerun(cluster: Cluster) -> None:
     for name, core in zip(PEERS, ("auto", "python", "auto"), strict=True):  # A cluster may mix cores.
         cluster.start(name, bootstrap=True, core=core)
     count, keys = 2000, 10
@@ -342,7 +348,7 @@ def test_a_load_whose_leader_is_killed_executes_each_line_once_however_often_it_
 
 @pytest.mark.timeout(300)
 @pytest.mark.slow
-def test_a_load_that_lost_its_quorum_says_which_line_and_is_completed_by_a_second_run(three: Cluster) -> None:
+def test_propose_from_stdin_names_the_failed_line_on_quorum_loss_and_a_rerun_completes_it(three: Cluster) -> None:
     count, keys = 500, 5
     lines = [append(f"k{number % keys}", f"{number},") for number in range(count)]
     with Client(three.server.url, "g") as client:
@@ -369,7 +375,7 @@ def test_a_load_that_lost_its_quorum_says_which_line_and_is_completed_by_a_secon
 
 
 @pytest.mark.slow
-def test_a_load_shows_its_progress_on_a_terminal_and_only_there(one: tuple[str, ...]) -> None:
+def test_propose_from_stdin_shows_progress_if_stderr_is_a_terminal(one: tuple[str, ...]) -> None:
     master, slave = pty.openpty()
     try:
         lines = "".join(f"{put('k', number)}\n" for number in range(300))
@@ -394,7 +400,9 @@ def test_a_load_shows_its_progress_on_a_terminal_and_only_there(one: tuple[str, 
 
 
 @pytest.mark.slow
-def test_an_interrupted_load_says_how_far_it_came_and_how_to_go_on(cluster: Cluster, one: tuple[str, ...]) -> None:
+def test_interrupted_propose_from_stdin_reports_its_progress_and_the_session_to_resume(
+    cluster: Cluster, one: tuple[str, ...]
+) -> None:
     load = cluster.begin("propose", "--session", "s", "--json", "-", stdin=subprocess.PIPE)
     feed(load, [append("k", "a")])
     wait_until(lambda: read(one, "k") == "a", "the line to be executed")
@@ -406,7 +414,7 @@ def test_an_interrupted_load_says_how_far_it_came_and_how_to_go_on(cluster: Clus
 
 
 @pytest.mark.slow
-def test_a_load_without_standard_input_is_refused() -> None:
+def test_propose_from_stdin_fails_if_stdin_is_closed() -> None:
     command = f"{shlex.quote(sys.executable)} -m raftplug propose --redis redis://{REFUSED} - <&-"
     done = subprocess.run(command, shell=True, capture_output=True, text=True, timeout=60, check=False)
     refused(done, 2, "standard input")
@@ -422,7 +430,7 @@ NODE += ["liveness", "problems"]
 
 @pytest.mark.slow
 @pytest.mark.timeout(240)
-def test_status_tells_of_a_healthy_a_degraded_and_a_leaderless_group(three: Cluster) -> None:
+def test_status_describes_a_healthy_a_degraded_and_a_leaderless_group(three: Cluster) -> None:
     leader = three.leader()
 
     def healthy() -> bool:
@@ -473,18 +481,18 @@ def test_status_tells_of_a_healthy_a_degraded_and_a_leaderless_group(three: Clus
 
 
 @pytest.mark.slow
-def test_status_of_a_group_that_nobody_carries_is_an_error(server: EmbeddedServer) -> None:
+def test_status_fails_for_a_group_that_no_node_hosts(server: EmbeddedServer) -> None:
     refused(invoke("status", "--redis", server.url, "--group", "nobody"), 1, "nobody")
 
 
 @pytest.mark.slow
-def test_status_of_an_unreachable_redis_is_an_error_in_time() -> None:
+def test_status_fails_and_names_the_address_if_redis_is_unreachable() -> None:
     refused(raftplug("status", "--redis", REFUSED_URL), 1, REFUSED)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("timeout", ["0.5", "1"])
-def test_status_names_a_redis_that_has_not_answered_yet(timeout: str) -> None:
+def test_status_names_an_unresponsive_redis_after_the_timeout(timeout: str) -> None:
     with EmbeddedServer() as server:
         server.pause()
         try:
@@ -525,7 +533,7 @@ def test_doctor_checks_server_disk_and_core_and_leaves_nothing_behind(server: Em
 
 
 @pytest.mark.slow
-def test_doctor_approves_a_server_that_evicts(tmp_path: Path) -> None:
+def test_doctor_accepts_a_redis_with_an_eviction_policy(tmp_path: Path) -> None:
     with EmbeddedServer(arguments=("--maxmemory-policy", "allkeys-lru")) as server:
         code, checks = doctor("--redis", server.url)
     assert (code, checks["maxmemory-policy"]["result"]) == (0, "ok")
@@ -533,9 +541,7 @@ def test_doctor_approves_a_server_that_evicts(tmp_path: Path) -> None:
 
 @pytest.mark.usefixtures("no_fakeredis")
 @pytest.mark.slow
-def test_doctor_exits_with_1_on_anything_that_needs_action_and_only_then(
-    server: EmbeddedServer, tmp_path: Path
-) -> None:
+def test_doctor_exits_with_1_for_warnings_but_with_0_for_notes(server: EmbeddedServer, tmp_path: Path) -> None:
     code, checks = doctor(RAFTPLUG_CORE="python")
     assert code == 0, "what was not asked for is a note"
     assert checks["redis"]["result"] == checks["data directory"]["result"] == "note"
@@ -558,7 +564,7 @@ def test_the_exit_codes_of_a_command_are_in_its_help(name: str) -> None:
     assert re.search(r"Exit codes: 0 .*; 1 .*; 2 ", command.help or "")
 
 
-def test_doctor_fails_where_a_node_would(tmp_path: Path) -> None:
+def test_doctor_fails_for_an_unreachable_redis_and_an_unusable_data_directory(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     code, checks = doctor("--redis", REFUSED_URL, "--data-dir", str(tmp_path / "file"))
     assert code == 1
@@ -569,7 +575,7 @@ def test_doctor_fails_where_a_node_would(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["node", "propose", "read", "status", "doctor", "demo"])
-def test_url_is_another_name_of_redis(name: str) -> None:
+def test_url_option_is_an_alias_of_the_redis_option(name: str) -> None:
     command = main.get_command(main.make_context("raftplug", ["plugins"], resilient_parsing=True), name)
     assert command is not None
     assert ["--redis", "--url"] in [option.opts for option in command.params]
@@ -584,12 +590,12 @@ def test_the_help_of_a_command_has_an_example(name: str) -> None:
 
 
 @pytest.mark.slow
-def test_a_load_takes_a_file_from_a_windows_editor_and_a_timeout_with_a_unit(one):
+def test_propose_from_stdin_accepts_a_bom_crlf_line_endings_and_a_timeout_with_a_unit(one):
     text = '\ufeff{"op":"put","key":"bom","value":1} \r\n\r\n{"op":"put","key":"bom","value":2}\r\n'
     done = raftplug("propose", *one, "--timeout", "1m", "-", stdin=text)
     assert done.stdout.startswith("2 acknowledged, 3 lines"), done.stderr
 
 
-def test_the_log_names_protocol_entries_and_closed_sessions():
+def test_log_command_decodes_protocol_and_session_close_entries():
     assert _shown(TICK, Protocol(2, 7).encode()) == ("protocol", {"version": 2, "epoch": 7, "restoring": False})
     assert _shown(SESSION_CLOSE, (300).to_bytes(8, "little")) == ("session-close", 300)

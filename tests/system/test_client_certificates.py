@@ -52,7 +52,9 @@ def test_a_listener_has_the_same_verification_flags_on_every_python(certificates
 @pytest.mark.slow
 @pytest.mark.process
 @pytest.mark.parametrize(("scheme", "answers"), [("https", https_answers), ("etcd", grpc_answers)])
-def test_a_service_accepts_only_valid_certificates_and_logs_why_it_refuses_others(certificates, scheme, answers):
+def test_tls_service_accepts_only_valid_client_certificates_and_logs_each_rejection_reason(
+    certificates, scheme, answers
+):
     ca, files = certificates
     (port,) = free_ports(1)
     url = f"{scheme}://127.0.0.1:{port}?certificate={files[ACCEPTED[0]]}&clients={ca}"

@@ -43,7 +43,7 @@ def started(monkeypatch):
 
 @pytest.fixture
 def asked(monkeypatch):
-    """Runs the command of a plugin, and returns what it was given."""
+    """Runs a plugin command, and returns the URL, group, key and heartbeat setting that it received."""
 
     @click.command()
     @cli.target
@@ -55,7 +55,7 @@ def asked(monkeypatch):
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
-def test_file_environment_and_command_line_say_the_same(write, started, tmp_path, encoding):
+def test_config_file_environment_and_command_line_produce_the_same_node_arguments(write, started, tmp_path, encoding):
     file = write(
         'id = 1\npeers = [1, "b"]\nredis = ["a://x,y", "b://z"]\ndata_dir = "d"\nbootstrap = true\nauto_join = true\n'
         'serve = "c://h?tokens=t"\n[raftplug.groups]\ng = "kv"\nh = {machine = "m", options = {o = "a b"}}',
@@ -72,7 +72,7 @@ def test_file_environment_and_command_line_say_the_same(write, started, tmp_path
     assert started(**{f"RAFTPLUG_{name.upper()}": value for name, value in same.items()}) == expected
 
 
-def test_the_command_line_overrides_the_environment_and_that_the_file(write, started, monkeypatch):
+def test_command_line_overrides_environment_which_overrides_the_config_file(write, started, monkeypatch):
     monkeypatch.setattr(socket, "gethostname", lambda: "host.example.com")
     monkeypatch.setenv("RAFTPLUG_CONFIG", write(BASE + 'id="${hostname}"\nbootstrap=true\ngroups.g.options={a=1,b=2}'))
     assert started(RAFTPLUG_ID="")["data_dir"].name == "host"
@@ -83,7 +83,7 @@ def test_the_command_line_overrides_the_environment_and_that_the_file(write, sta
     assert [each["bootstrap"] for each in runs] == [True, False, False, False]
 
 
-def test_a_plugins_command_reads_the_file_without_the_variables_of_a_node(write, asked, tmp_path):
+def test_plugin_command_reads_the_config_file_even_if_node_only_variables_are_unset(write, asked, tmp_path):
     (tmp_path / "key").write_text("k" * 16)
     (tmp_path / "url").write_text("# comment\r\na://x\r\n")
     file = write(BASE + 'id = "${UNSET}"\nheartbeat_ms = 7\nkey_file = "key"\ngroups = ["g", "h"]')
@@ -93,7 +93,7 @@ def test_a_plugins_command_reads_the_file_without_the_variables_of_a_node(write,
     assert asked(RAFTPLUG_CONFIG=file, **more) == ["a://x", "h", None, 7]
 
 
-def test_the_file_may_be_a_pipe(asked):
+def test_config_file_may_be_a_pipe(asked):
     reader, writer = os.pipe()
     with open(reader):
         with open(writer, "w") as pipe:
@@ -102,7 +102,7 @@ def test_the_file_may_be_a_pipe(asked):
 
 
 @pytest.mark.filterwarnings("ignore:The parameter --config")
-def test_a_plugin_keeps_a_config_option_of_its_own(monkeypatch):
+def test_plugin_command_can_define_its_own_config_option(monkeypatch):
     own = click.command()(click.option("--config")(cli.target(lambda target, config: click.echo(config))))
     monkeypatch.setattr(cli, "_given", lambda: {"own": own})
     assert invoke("own", "--redis", "memory://", "--config", "mine").stdout == "mine\n"
@@ -124,11 +124,11 @@ def test_a_plugin_keeps_a_config_option_of_its_own(monkeypatch):
         ('log_format = "xml"', "log_format"),
     ],
 )
-def test_an_error_names_the_file_and_the_key(write, started, text, word):
+def test_error_for_an_invalid_config_names_the_file_and_the_mistake(write, started, text, word):
     refused(invoke("node", "--id", "n1", "--config", write(BASE + text)), 2, "r.toml", word)
 
 
-def test_a_secret_stays_text_in_a_url(write, tmp_path):
+def test_secret_interpolated_into_a_url_keeps_its_special_characters(write, tmp_path):
     secret = "p@ss/w,redis://?#&%41 ${id}é"
     (tmp_path / "secret").write_text(secret + "\r\n")
     file = write('redis = "redis://${U}:${file:./secret}@${H:-a:1}/0?x=${file:secret}&y=$${z}"')
@@ -137,7 +137,7 @@ def test_a_secret_stays_text_in_a_url(write, tmp_path):
 
 
 @pytest.mark.slow
-def test_any_value_is_read_or_refused(write):
+def test_config_get_returns_a_value_or_raises_invalid_argument_for_arbitrary_input(write):
     text = st.lists(st.sampled_from(["${", "}", "id", ":-", "a://", "?key=", "%00", *"$,'@~ =\0é"])).map("".join)
 
     @settings(max_examples=150, derandomize=True, deadline=None)
@@ -149,13 +149,13 @@ def test_any_value_is_read_or_refused(write):
     check()
 
 
-def test_only_a_misspelt_variable_is_reported():
+def test_misspelt_reports_only_environment_variables_that_resemble_an_option():
     names = ("DATADIR", "PORT", "SERVICE_HOST", "REDIS_PORT", "HEARTBEAT_MS", "LOCK_TOKEN")
     [warning] = Config(None, {f"RAFTPLUG_{name}": "1" for name in names}).misspelt()
     assert "RAFTPLUG_DATA_DIR?" in warning
 
 
-def test_throwaway_nodes_inherit_no_deployment():
+def test_without_deployment_removes_deployment_variables_from_the_environment():
     assert without_deployment({"RAFTPLUG_CONFIG": "f", "RAFTPLUG_SERVE": "s", "HOME": "h"}) == {"HOME": "h"}
 
 
@@ -182,6 +182,6 @@ def test_a_repeated_option_takes_its_last_value_with_a_warning(asked, monkeypatc
     assert not capsys.readouterr().err
 
 
-def test_the_manual_lists_every_key():
+def test_deployment_docs_list_every_config_key():
     text = (Path(__file__).parents[2] / "docs" / "deployment.md").read_text()
     assert [name for name in OPTIONS if f"`{name}`" not in text] == []

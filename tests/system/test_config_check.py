@@ -41,7 +41,7 @@ class Plugin:
 
 @pytest.fixture
 def write(tmp_path, monkeypatch):
-    """Writes etc/r.toml; the working directory is another one."""
+    """Returns a function that writes etc/r.toml.  The working directory is deliberately not etc."""
     monkeypatch.setattr(plugins, "_default", plugins.Plugins().load())
     plugins.default().register(Plugin())
     monkeypatch.chdir(tmp_path)
@@ -112,7 +112,7 @@ def check(write, monkeypatch, tmp_path):
         ({"serve": "beanstalkd://127.0.0.1:1"}, "needs a group"),
     ],
 )
-def test_one_mistake_is_one_error(check, values, word):
+def test_config_check_reports_exactly_one_error_for_each_mistake(check, values, word):
     for package, name in (("tcp", "tcp:"), ("sqlite", "sqlite"), ("http", "http:"), ("queue", "beanstalkd:")):
         if name in str(values):
             pytest.importorskip(f"raftplug_{package}")
@@ -120,20 +120,20 @@ def test_one_mistake_is_one_error(check, values, word):
     assert word in error and "hunter2" not in error
 
 
-def test_all_mistakes_are_reported_at_once(check):
+def test_config_check_reports_all_mistakes_in_one_run(check):
     settings = {"unknown": 1, "other": 2, "tick_ms": 0, "max_pending": 0, "lease_ms": "x", "keep_entries": "y"}
     errors = check(**settings, groups=["a=x", "b=y"], url=["a://", "b://"], serve=["c://", "d://"], key_file="none")
     assert len(errors["errors"]) == len(settings) + 7
 
 
-def test_a_running_nodes_file_is_valid(check, tmp_path):
+def test_config_check_passes_while_the_node_is_running(check, tmp_path):
     data_dir = tmp_path / "etc" / "data"
     with Node("n1", peers=["n1"], url="memory://c", machine="kv", data_dir=data_dir, bootstrap=True) as node:
-        node.status()  # Its first turn makes the last of its files.
+        node.status()  # The node creates its last file in its first loop iteration.
         assert check(bootstrap=None, data_dir="data")["ok"]
 
 
-def test_what_cannot_be_checked_is_a_warning(check):
+def test_config_check_warns_about_values_that_it_cannot_verify(check):
     values = {"id": None, "key_file": "${id}.key", "url": "silent://", "machine": "own", "machine_options": "a=1"}
     report = check(**values)
     assert report["ok"] and len(report["warnings"]) == 4 and "${id}.key" in str(report["warnings"])
@@ -156,7 +156,7 @@ def test_what_cannot_be_checked_is_a_warning(check):
         ("silent://sockets/a?b=sockets&c=other.pem&group=own.pem", None),
     ],
 )
-def test_paths_in_a_url_are_relative_to_the_file(write, tmp_path, written, meant):
+def test_paths_in_a_url_are_relative_to_the_config_file(write, tmp_path, written, meant):
     (tmp_path / "etc" / "sockets").mkdir()
     (tmp_path / "etc" / "own.pem").touch()
     config = Config(write(url=written), {})
@@ -165,7 +165,7 @@ def test_paths_in_a_url_are_relative_to_the_file(write, tmp_path, written, meant
     assert Config(None, {"RAFTPLUG_URL": written}).get("redis") == [written]
 
 
-def test_declared_machine_options_are_relative_to_the_file(write, tmp_path):
+def test_machine_options_declared_as_paths_are_relative_to_the_config_file(write, tmp_path):
     config = Config(write(**{"groups.g.options.model": ["m", "/m"], "groups.g.options.name": "m"}), {})
     assert config.options_of("g", "own") == {"model": [f"{tmp_path}/etc/m", "/m"], "name": "m"}
     assert config.anchored_options("own", {"model": "m"}) == {"model": f"{tmp_path}/etc/m"}
@@ -173,7 +173,7 @@ def test_declared_machine_options_are_relative_to_the_file(write, tmp_path):
 
 
 @pytest.mark.parametrize("url", ["tcp://h?ca=", "rediss://h?ssl_ca_certs="])
-def test_a_path_in_the_working_directory_still_works_with_a_warning(write, tmp_path, url):
+def test_path_relative_to_the_working_directory_still_works_with_a_warning(write, tmp_path, url):
     pytest.importorskip("raftplug_tcp")
     Path("etc/urls").write_text(f"{url}ca.pem")
     config = Config(write(url=f"{url}ca.pem") if url.startswith("tcp") else write(redis_file="urls"), {})
@@ -184,14 +184,14 @@ def test_a_path_in_the_working_directory_still_works_with_a_warning(write, tmp_p
         assert f"{os.path.abspath(used)} is used" in warning
 
 
-def test_url_is_another_name_of_redis(write):
+def test_url_is_an_alias_of_redis_in_the_config_file_and_the_environment(write):
     assert Config(write(redis="a://"), {"RAFTPLUG_URL": "b:// c://"}).get("redis") == ["b://", "c://"]
     assert Config(write(url="a://"), {"RAFTPLUG_REDIS": "b://"}).get("redis") == ["b://"]
     both = Config(None, {"RAFTPLUG_REDIS": "a://", "RAFTPLUG_URL": "https://of-an-application"})
     assert both.get("redis") == ["a://"] and "RAFTPLUG_URL is ignored" in next(both.warnings())
 
 
-def test_the_soft_limit_of_open_files_is_raised():
+def test_raise_soft_limit_raises_the_open_file_limit():
     before = resource.getrlimit(resource.RLIMIT_NOFILE)
     try:
         resource.setrlimit(resource.RLIMIT_NOFILE, (min(1024, before[0]), before[1]))
@@ -204,14 +204,14 @@ def test_the_soft_limit_of_open_files_is_raised():
 @pytest.mark.parametrize(
     ("values", "word"), [({"data_dir": "data/$id"}, "${id}?"), ({"id": "N1", "auto_join": True}, "case matters")]
 )
-def test_a_likely_slip_is_a_warning(check, values, word):
+def test_config_check_warns_about_likely_typos(check, values, word):
     report = check(**values)
     assert not report["errors"] and [word in each for each in report["warnings"]] == [True]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("in_file", "words"), [("python", ()), (None, ("--core", "python"))])
-def test_the_core_is_chosen_before_a_path_loads_a_plugin(write, in_file, words):
+def test_node_selects_its_core_before_resolving_a_config_path_loads_a_plugin(write, in_file, words):
     file = write(**VALID | {"core": in_file, "serve": "http://127.0.0.1:1?tokens=none"})
     program = "import atexit, sys; atexit.register(lambda: print(sys.modules['raftplug.core'].name))\n"
     program += "from raftplug.__main__ import main; main()"
@@ -221,7 +221,7 @@ def test_the_core_is_chosen_before_a_path_loads_a_plugin(write, in_file, words):
     assert done.stdout == "python\n", done.stderr
 
 
-def test_a_list_in_an_error_keeps_its_lines(write, tmp_path, monkeypatch):
+def test_config_check_keeps_the_line_breaks_of_a_multiline_error(write, tmp_path, monkeypatch):
     (tmp_path / "listing_bank.py").write_text(r"raise ValueError('two faults:\n  first\n  second')")
     monkeypatch.syspath_prepend(tmp_path)
     done = invoke("config", "check", write(**VALID | {"machine": "listing_bank:Bank"}))

@@ -1,4 +1,8 @@
-"""The demo, for real on both cores; and its judge, on forged histories: each kind of failure must be found."""
+"""Tests for `raftplug demo`: its consistency checker, its load generator, and the real command on both cores.
+
+The checker (`History.judge`) must detect each kind of fault in hand-written histories (`Past`) and in a deliberately
+faulty store (`Shop`).
+"""
 
 from __future__ import annotations
 
@@ -74,7 +78,7 @@ def everywhere(state: dict[str, Any], **others: dict[str, Any]) -> dict[str, dic
 # ------------------------------------------------------------------- the judge
 
 
-def test_a_faultless_history_is_found_faultless(past: Past) -> None:
+def test_judge_finds_no_faults_in_a_correct_history(past: Past) -> None:
     past.put()
     past.put()
     past.append("a;")
@@ -86,21 +90,23 @@ def test_a_faultless_history_is_found_faultless(past: Past) -> None:
 
 
 @pytest.mark.parametrize(("held", "lost"), [(None, 3), (1, 2), (2, 1), (3, 0)])
-def test_acknowledged_writes_that_the_final_value_lacks_are_lost(past: Past, held: int | None, lost: int) -> None:
+def test_judge_counts_acknowledged_writes_newer_than_the_final_value_as_lost(
+    past: Past, held: int | None, lost: int
+) -> None:
     for _ in range(3):
         past.put()
     state = {KEY: value_of(KEY, held)} if held else {}
     assert past.history.judge(everywhere(state)).lost == lost
 
 
-def test_a_write_that_one_node_lacks_is_lost_and_the_nodes_are_unequal(past: Past) -> None:
+def test_judge_reports_a_lost_write_and_unequal_replicas_if_one_node_lacks_a_write(past: Past) -> None:
     past.put()
     past.put()
     verdict = past.history.judge(everywhere({KEY: value_of(KEY, 2)}, n3={KEY: value_of(KEY, 1)}))
     assert (verdict.lost, verdict.equal) == (1, False)
 
 
-def test_an_acknowledged_token_that_is_missing_is_lost(past: Past) -> None:
+def test_judge_counts_a_missing_acknowledged_append_as_lost(past: Past) -> None:
     past.append("a;")
     past.append("b;", "a;")
     assert past.history.judge(everywhere({"tokens": "b;"})).lost == 1
@@ -108,26 +114,26 @@ def test_an_acknowledged_token_that_is_missing_is_lost(past: Past) -> None:
     assert past.history.judge(everywhere({})).lost == 2
 
 
-def test_a_token_that_stands_twice_is_a_duplicate_on_whichever_node(past: Past) -> None:
+def test_judge_counts_a_repeated_append_on_any_node_as_duplicated(past: Past) -> None:
     past.append("a;")
     past.append("b;", "a;")
     assert past.history.judge(everywhere({"tokens": "a;b;a;"})).duplicated == 1
     assert past.history.judge(everywhere({"tokens": "a;b;"}, n3={"tokens": "a;b;b;b;"})).duplicated == 2
 
 
-def test_a_token_that_nobody_proposed_is_one_too_many(past: Past) -> None:
+def test_judge_counts_an_append_that_was_never_proposed_as_duplicated(past: Past) -> None:
     past.append("a;")
     assert past.history.judge(everywhere({"tokens": "a;z;"})).duplicated == 1
 
 
-def test_a_damaged_value_holds_nothing(past: Past) -> None:
+def test_history_treats_a_corrupt_value_as_a_lost_write_and_a_stale_read(past: Past) -> None:
     past.put()
     damaged = value_of(KEY, 1)[:-1] + "!"
     assert past.history.judge(everywhere({KEY: damaged})).lost == 1
     assert not past.history.end_read(past.history.begin_read(KEY), damaged)
 
 
-def test_a_read_that_is_older_than_what_was_acknowledged_before_it_is_stale(past: Past) -> None:
+def test_history_counts_a_read_as_stale_if_it_misses_an_earlier_acknowledged_write(past: Past) -> None:
     past.put()
     past.put()
     assert not past.read(1)
@@ -136,7 +142,7 @@ def test_a_read_that_is_older_than_what_was_acknowledged_before_it_is_stale(past
     assert (past.history.stale_reads, past.history.reads) == (2, 3)
 
 
-def test_a_read_during_a_write_may_see_either_value_but_never_go_back(past: Past) -> None:
+def test_history_lets_reads_during_a_write_see_either_value_but_not_go_back(past: Past) -> None:
     past.put()
     write = past.history.begin_put(KEY)
     assert past.read(1)
@@ -146,7 +152,7 @@ def test_a_read_during_a_write_may_see_either_value_but_never_go_back(past: Past
     assert past.history.stale_reads == 1
 
 
-def test_writes_at_the_same_time_may_take_effect_in_either_order(past: Past) -> None:
+def test_history_lets_concurrent_writes_take_effect_in_either_order(past: Past) -> None:
     first, second = past.history.begin_put(KEY), past.history.begin_put(KEY)
     past.history.acknowledge(second, None)
     past.history.acknowledge(first, None)
@@ -156,7 +162,7 @@ def test_writes_at_the_same_time_may_take_effect_in_either_order(past: Past) -> 
         assert past.history.judge(everywhere({KEY: value_of(KEY, version)})).lost == 0
 
 
-def test_a_read_that_began_before_the_acknowledgement_may_be_older(past: Past) -> None:
+def test_history_lets_a_read_miss_a_write_acknowledged_after_the_read_began(past: Past) -> None:
     past.put()
     write = past.history.begin_put(KEY)
     read = past.history.begin_read(KEY)
@@ -164,7 +170,7 @@ def test_a_read_that_began_before_the_acknowledgement_may_be_older(past: Past) -
     assert past.history.end_read(read, value_of(KEY, 1))
 
 
-def test_a_value_that_was_never_written_is_a_stale_read(past: Past) -> None:
+def test_history_counts_a_read_of_a_value_that_was_never_written_as_stale(past: Past) -> None:
     past.put()
     assert not past.read(7)
     assert not past.history.end_read(past.history.begin_read(KEY), "anything")
@@ -172,7 +178,7 @@ def test_a_value_that_was_never_written_is_a_stale_read(past: Past) -> None:
     assert past.history.stale_reads == 3
 
 
-def test_a_write_of_unknown_outcome_may_be_there_or_not_but_replaces_nothing_acknowledged_by_less(past: Past) -> None:
+def test_judge_lets_a_write_with_an_unknown_outcome_apply_at_most_once(past: Past) -> None:
     past.put()
     past.history.give_up(past.history.begin_put(KEY))
     past.history.give_up(past.history.begin_append("tokens", "a;"))
@@ -185,7 +191,7 @@ def test_a_write_of_unknown_outcome_may_be_there_or_not_but_replaces_nothing_ack
     assert (past.history.acknowledged, past.history.unknown) == (1, 2)
 
 
-def test_a_refused_write_must_not_be_there(past: Past) -> None:
+def test_judge_reports_a_rejected_write_that_took_effect(past: Past) -> None:
     past.put()
     past.history.refuse(past.history.begin_put(KEY))
     past.history.refuse(past.history.begin_append("tokens", "a;"))
@@ -195,39 +201,39 @@ def test_a_refused_write_must_not_be_there(past: Past) -> None:
     assert past.history.judge(everywhere({KEY: value_of(KEY, 1)})).lost == 0
 
 
-def test_a_write_that_was_seen_and_then_refused_is_found(past: Past) -> None:
+def test_history_counts_a_read_as_stale_if_the_write_that_it_saw_is_later_rejected(past: Past) -> None:
     write = past.history.begin_put(KEY)
     assert past.read(1)
     past.history.refuse(write)
     assert past.history.stale_reads == 1
 
 
-def test_an_append_that_is_answered_with_another_ones_result_is_found(past: Past) -> None:
+def test_history_counts_a_wrong_write_result_as_a_stale_read(past: Past) -> None:
     past.history.acknowledge(past.history.begin_append("tokens", "a;"), "b;")
     past.history.acknowledge(past.history.begin_append("tokens", "aa;"), "a;b;")
     past.history.acknowledge(past.history.begin_put(KEY), "b;")
     assert past.history.stale_reads == 3
 
 
-def test_nodes_that_differ_are_unequal_though_nothing_is_lost(past: Past) -> None:
+def test_judge_reports_unequal_replicas_even_if_no_write_is_lost(past: Past) -> None:
     past.put()
     past.history.give_up(past.history.begin_put(KEY))
     verdict = past.history.judge(everywhere({KEY: value_of(KEY, 1)}, n2={KEY: value_of(KEY, 2)}))
     assert (verdict.lost, verdict.duplicated, verdict.equal) == (0, 0, False)
 
 
-def test_recovery_is_the_first_acknowledged_write_that_began_after_the_kill(past: Past) -> None:
+def test_recovery_time_ends_at_the_first_acknowledged_write_that_began_after_the_kill(past: Past) -> None:
     under_way = past.history.begin_put(KEY)
     origin = past.now
     recovery = past.history.recovery(origin)
-    past.history.acknowledge(under_way, None)  # Its answer was on the way when the leader died.
+    past.history.acknowledge(under_way, None)  # Its response was in flight when the leader died.
     assert not recovery.done.is_set()
     past.put()
     assert recovery.done.is_set()
     assert recovery.seconds == past.now - origin
 
 
-def test_every_version_of_a_key_has_a_value_of_its_own_of_1_kb() -> None:
+def test_value_of_returns_a_distinct_1_kib_value_for_each_key_and_version() -> None:
     values = {value_of(key, version) for key in (KEY, "user0002") for version in range(1, 3000)}
     assert len(values) == 2 * 2999
     assert {len(value.encode()) for value in values} == {1024}
@@ -235,7 +241,7 @@ def test_every_version_of_a_key_has_a_value_of_its_own_of_1_kb() -> None:
     assert version_of("user0002", value_of(KEY, 1)) is None
 
 
-def test_keys_are_drawn_by_a_zipfian_law() -> None:
+def test_load_keys_follow_a_zipfian_distribution() -> None:
     keys, generator = Keys(100), random.Random(1)
     drawn = Counter(keys.draw(generator) for _ in range(100_000))
     assert set(drawn) == set(keys.names)
@@ -244,7 +250,7 @@ def test_keys_are_drawn_by_a_zipfian_law() -> None:
         assert drawn[keys.names[rank]] == pytest.approx(100_000 * weights[rank] / sum(weights), rel=0.1)
 
 
-def test_percentiles_are_of_the_nearest_rank() -> None:
+def test_percentile_uses_the_nearest_rank_method() -> None:
     assert percentile([], 50) is None
     assert percentile([1.0], 99) == 1.0
     assert percentile(list(range(1, 101)), 50) == 50
@@ -255,7 +261,7 @@ def test_percentiles_are_of_the_nearest_rank() -> None:
 
 
 class Shop:
-    """A store in memory for the load, with one fault that the judge must find, or none."""
+    """An in-memory store for the load, optionally with one fault that the judge must detect."""
 
     threads: ThreadPoolExecutor
 
@@ -334,7 +340,7 @@ def run(load: Load, operations: int) -> None:
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("fault", ["", "refuse", "unknown"])
-def test_a_load_on_a_correct_store_is_found_faultless(fault: str) -> None:
+def test_judge_finds_no_faults_in_a_load_on_a_correct_store(fault: str) -> None:
     shop = Shop(fault)
     history = run_load(shop)
     verdict = history.judge(everywhere(shop.state))
@@ -344,36 +350,36 @@ def test_a_load_on_a_correct_store_is_found_faultless(fault: str) -> None:
     assert (history.refused > 0, history.unknown > 0) == (fault == "refuse", fault == "unknown")
 
 
-def test_a_store_that_executes_twice_is_found() -> None:
+def test_judge_detects_a_store_that_applies_appends_twice() -> None:
     shop = Shop("twice")
     assert run_load(shop).judge(everywhere(shop.state)).duplicated > 50
 
 
 @pytest.mark.slow
-def test_a_store_that_answers_old_values_is_found() -> None:
+def test_history_detects_a_store_that_returns_stale_values() -> None:
     shop = Shop("stale")
     assert run_load(shop).stale_reads > 0
 
 
-def test_a_store_that_loses_a_write_now_and_then_is_found() -> None:
+def test_judge_detects_a_store_that_occasionally_loses_writes() -> None:
     shop = Shop("lose")
     history = run_load(shop)
     assert history.judge(everywhere(shop.state)).lost + history.stale_reads > 0
 
 
-def test_an_error_that_nobody_expected_ends_the_load_and_is_told() -> None:
+def test_load_stops_and_exposes_an_unexpected_error() -> None:
     with pytest.raises(TransitionFailed, match="a bug"):
         run_load(Shop("failed"))
 
 
-# -------------------------------------------------------------------- for real
+# ------------------------------------------------------------ the real command
 
 PATIENCE_S = 100.0
 MARK = "RAFTPLUG_DEMO_TEST"
 
 
 class Demo:
-    """`raftplug demo` as a process, with a directory for temporary files and a mark on everything that it starts."""
+    """A `raftplug demo` process with a private TMPDIR, and an environment variable that marks its descendants."""
 
     def __init__(self, tmp_path: Path) -> None:
         self._tmp = tmp_path / "t"
@@ -395,7 +401,7 @@ class Demo:
             )
 
     def end(self) -> tuple[int, str, str]:
-        """Wait for the end: exit code, stdout, stderr."""
+        """Wait for the demo to exit, and return its exit code, stdout and stderr."""
         assert self.process is not None
         out, _ = self.process.communicate(timeout=PATIENCE_S)
         return self.process.returncode, out, self.errors()
@@ -404,7 +410,7 @@ class Demo:
         return self._errors.read_text()
 
     def run(self, *arguments: str) -> dict[str, Any]:
-        """Run it to its end and return the object that it printed."""
+        """Run the demo to completion, and return the JSON object that it printed."""
         self.start(*arguments)
         code, out, errors = self.end()
         assert code == 0, f"{out}{errors}"
@@ -420,7 +426,7 @@ class Demo:
         assert re.search(pattern, self.errors()), self.errors()
 
     def processes(self) -> list[int]:
-        """Everything alive that the demo started, itself among it."""
+        """The pids of the demo and of all its descendants that are still alive."""
         found = []
         for entry in Path("/proc").iterdir():
             try:
@@ -453,8 +459,8 @@ FIELDS = (
 
 
 @pytest.mark.timeout(180)
-def test_the_demo_loses_nothing_and_leaves_nothing_behind(demo: Demo) -> None:
-    """On this process's core; the next run is on the Python core."""
+def test_demo_loses_no_writes_and_leaves_no_processes_or_files(demo: Demo) -> None:
+    """This run uses the core of this process.  The test with an external Redis covers the Python core."""
     result = demo.run("--seconds", "6")
     assert " ".join(result) == FIELDS
     assert (result["lost"], result["duplicated"], result["stale_reads"], result["replicas_equal"]) == (0, 0, 0, True)
@@ -479,7 +485,9 @@ def test_the_demo_loses_nothing_and_leaves_nothing_behind(demo: Demo) -> None:
     ],
 )
 @pytest.mark.slow
-def test_a_demo_that_is_told_to_end_leaves_nothing_behind(demo: Demo, number: int, moment: str, code: int) -> None:
+def test_demo_leaves_no_processes_or_files_after_sigint_or_sigterm(
+    demo: Demo, number: int, moment: str, code: int
+) -> None:
     demo.start("--seconds", "12")
     demo.wait_for(moment)
     assert demo.process is not None
@@ -507,8 +515,8 @@ def test_without_raftplug_kv_the_demo_says_what_to_install(
 
 
 @pytest.mark.slow
-def test_a_signal_during_a_destructor_ends_the_demo() -> None:
-    """An exception is lost there."""
+def test_demo_exits_on_a_sigint_that_arrives_during_a_destructor() -> None:
+    """Python ignores an exception raised in a destructor, so the signal handler cannot rely on one."""
     interrupted = """if True:
         import signal
         from raftplug.cli import main
@@ -532,7 +540,7 @@ def test_a_signal_during_a_destructor_ends_the_demo() -> None:
 
 @pytest.mark.timeout(180)
 @pytest.mark.slow
-def test_the_demo_serves_a_page_of_its_cluster(demo: Demo) -> None:
+def test_demo_with_web_option_serves_the_cluster_status_page(demo: Demo) -> None:
     demo.start("--seconds", "12", "--web")
     demo.wait_for("YCSB-A")
     found = re.search(r"the page of the cluster: (http://127\.0\.0\.1:[0-9]+/)", demo.errors())
@@ -549,7 +557,7 @@ def test_the_demo_serves_a_page_of_its_cluster(demo: Demo) -> None:
 
 @pytest.mark.timeout(180)
 @pytest.mark.slow
-def test_a_demo_that_is_killed_leaves_nothing_behind_for_long(demo: Demo) -> None:
+def test_demo_processes_and_files_disappear_after_sigkill(demo: Demo) -> None:
     demo.start("--seconds", "12")
     demo.wait_for("YCSB-A")
     assert demo.process is not None
@@ -560,7 +568,7 @@ def test_a_demo_that_is_killed_leaves_nothing_behind_for_long(demo: Demo) -> Non
 
 @pytest.mark.timeout(180)
 @pytest.mark.slow
-def test_a_server_of_the_users_is_not_killed_and_its_other_keys_stay(demo: Demo) -> None:
+def test_demo_on_an_external_redis_does_not_kill_it_or_touch_other_keys(demo: Demo) -> None:
     with EmbeddedServer() as server:
         store = redis_py.Redis.from_url(server.url)
         store.set("mine", "1")
@@ -568,7 +576,8 @@ def test_a_server_of_the_users_is_not_killed_and_its_other_keys_stay(demo: Demo)
         pid = server.pid
         result = demo.run("--seconds", "5", "--redis", server.url, "--core", "python")
         assert (result["embedded"], result["server_kills"]) == (False, 0)
-        assert result["server"].startswith("redis " if "fakeredis" in server.version else server.version)  # It poses.
+        # fakeredis identifies itself as Redis.
+        assert result["server"].startswith("redis " if "fakeredis" in server.version else server.version)
         assert result["core"] == "python"
         assert (result["lost"], result["duplicated"], result["stale_reads"], result["replicas_equal"]) == (
             0,
@@ -585,7 +594,7 @@ def test_a_server_of_the_users_is_not_killed_and_its_other_keys_stay(demo: Demo)
 
 @pytest.mark.timeout(180)
 @pytest.mark.slow
-def test_an_interrupted_demo_takes_its_keys_along_also_a_dead_nodes(demo: Demo) -> None:
+def test_interrupted_demo_deletes_its_redis_keys_including_those_of_a_killed_node(demo: Demo) -> None:
     with EmbeddedServer() as server:
         demo.start("--seconds", "12", "--redis", server.url)
         demo.wait_for("the others go on")
@@ -608,9 +617,11 @@ def test_an_interrupted_demo_takes_its_keys_along_also_a_dead_nodes(demo: Demo) 
     ],
 )
 @pytest.mark.slow
-def test_what_cannot_be_is_refused_in_one_line(demo: Demo, arguments: tuple[str, ...], code: int, text: str) -> None:
+def test_demo_rejects_invalid_options_with_a_one_line_error(
+    demo: Demo, arguments: tuple[str, ...], code: int, text: str
+) -> None:
     with socket.socket() as unused:
-        unused.bind(("127.0.0.1", 0))  # Not listening: nobody answers there, and nobody else takes it.
+        unused.bind(("127.0.0.1", 0))  # Reserve the port without listening, so that connections are refused.
         demo.start(*(argument.format(port=unused.getsockname()[1]) for argument in arguments))
         returned, out, errors = demo.end()
     assert (returned, out) == (code, "")
@@ -620,7 +631,7 @@ def test_what_cannot_be_is_refused_in_one_line(demo: Demo, arguments: tuple[str,
 
 @pytest.mark.slow
 @pytest.mark.timeout(180)
-def test_the_demo_goes_on_without_one_of_two_servers(demo: Demo) -> None:
+def test_demo_loses_no_writes_when_one_of_two_redis_servers_is_killed(demo: Demo) -> None:
     result = demo.run("--seconds", "5", "--servers", "2")
     assert (result["lost"], result["replicas_equal"], result["server_loss_ms"] > 0) == (0, True, True)
     assert (demo.processes(), demo.files()) == ([], [])

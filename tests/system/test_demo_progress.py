@@ -8,7 +8,7 @@ from raftplug.cli.demo.screen import Screen
 
 
 @pytest.mark.parametrize("stale", [{}, {"leader": None}, {"leader": "n1"}])
-def test_the_line_says_no_leader_only_while_no_operation_ends(stale, monkeypatch, capsys):
+def test_progress_line_shows_no_leader_only_while_no_operation_completes(stale, monkeypatch, capsys):
     monkeypatch.setattr("raftplug.cli.demo.screen._INTERVAL_S", {False: 0})
     load = SimpleNamespace(done=lambda: 10_000, recent_ms=lambda _: (1, 2), history=SimpleNamespace(acknowledged=5))
     screen = Screen(to_stderr=False)

@@ -43,7 +43,7 @@ def refusal(*arguments):
 
 
 @pytest.mark.every_commit
-def test_a_killed_leader_is_restarted_and_ctrl_c_leaves_nothing():
+def test_dev_restarts_a_killed_leader_and_cleans_up_on_ctrl_c():
     pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
     command = [*program(timed_notices=False), *COMMAND[COMMAND.index("dev") :], "--restart-after", "0.1"]
     with subprocess.Popen(command, **pipes) as process:
@@ -66,7 +66,7 @@ def test_a_killed_leader_is_restarted_and_ctrl_c_leaves_nothing():
     assert not os.path.exists(re.search(r"data +(\S+)", text)[1])
 
 
-def test_a_directory_survives_sigkill_and_gains_a_group_for_a_new_machine(tmp_path, capfd):
+def test_dev_data_directory_survives_sigkill_and_gains_a_group_for_a_new_state_machine(tmp_path, capfd):
     data = tmp_path / "my data"
     with dev(data, "--nodes", 1) as cluster:
         with Client(cluster.redis) as client:
@@ -90,13 +90,13 @@ def test_a_directory_survives_sigkill_and_gains_a_group_for_a_new_machine(tmp_pa
 
 
 @pytest.mark.parametrize("option", ["--port", "--http-port"])
-def test_a_taken_port_is_named_with_its_option(option):
+def test_dev_names_a_port_that_is_in_use_and_the_option_to_change_it(option):
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
         assert re.search(f"port {port}: .* {option} 0", refusal(option, port))
 
 
-def test_silent_nodes_are_no_reason_to_stop():
+def test_dev_problem_polling_tolerates_unresponsive_nodes():
     with dev("--nodes", 1) as cluster, Client(cluster.redis) as client:
         client.propose(PUT, timeout=60)
         supervisor = _Cluster(None, SimpleNamespace(started={}), {}, {})
@@ -129,7 +129,7 @@ def raftplug_services():
 
 
 @pytest.mark.parametrize("scheme", ["late", "never"])
-def test_it_is_ready_once_a_service_listens_or_evidently_does_not(tmp_path, scheme):
+def test_dev_waits_for_a_slow_service_to_listen_but_not_forever(tmp_path, scheme):
     (port,) = free_ports(1)
     env = {"PYTHONPATH": installed(tmp_path, "services", SERVICES)}
     with dev("--nodes", 1, "--serve", f"{scheme}://127.0.0.1:{port}", env=env), socket.socket() as caller:
@@ -156,7 +156,7 @@ class Slow(raftplug.StateMachine):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_patient", [True, False])
-def test_a_kept_cluster_gets_its_last_snapshot_unless_the_user_insists(tmp_path, capfd, is_patient):
+def test_dev_shutdown_waits_for_the_final_snapshot_unless_signalled_twice(tmp_path, capfd, is_patient):
     (tmp_path / "slow.py").write_text(SLOW_TO_SAVE)
     with dev("kept", "--nodes", 1, "--machine", "slow:Slow", cwd=tmp_path) as cluster:
         cluster.shell("raftplug propose 1 --group slow")

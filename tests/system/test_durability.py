@@ -1,4 +1,7 @@
-"""What is acknowledged survives kill -9 of every node, and nothing that depends on a write leaves before its sync."""
+"""Acknowledged writes survive kill -9 of every node, and no message that depends on a write is sent before its fsync.
+
+The fsync checker (`Trace`) parses the strace output of real nodes.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +40,7 @@ _ENTRY = Struct("<QQBII")
 
 @pytest.mark.parametrize("core_name", CORES)
 @pytest.mark.every_commit
-def test_what_was_acknowledged_survives_kill_9_of_all_nodes_under_load(
+def test_acknowledged_writes_survive_kill_9_of_all_nodes_under_load(
     cluster: Cluster,  # noqa: F811
     core_name: str,
 ) -> None:
@@ -89,7 +92,7 @@ def _votes(cluster: Cluster) -> list[dict[str, Any]]:  # noqa: F811
     return rows
 
 
-# What a node does, as the kernel saw it.
+# Checking the order of a node's system calls.
 
 NODE = """
 import os, sys
@@ -107,7 +110,7 @@ with Node(name, peers=peers, url=url, storage=storage, machine="kv", group="g", 
 
 
 class Trace:
-    """What a node did, in order.
+    """A node's journal writes, syncs and Raft messages, in order.
 
     An event is ("write", (file, bytes)), ("sync", (file, when it began)), or ("sent" or "received", message).
     """
@@ -126,7 +129,7 @@ class Trace:
                 begun = rest.removesuffix("<unfinished ...>").rstrip()
                 unfinished[thread] = begun, len(self.events)
                 if begun.startswith(("sendto", "pwrite64")):
-                    self._take(begun, len(self.events))  # What it begins to send has left.
+                    self._take(begun, len(self.events))  # Treat the data as sent as soon as the call begins.
                 continue
             since = len(self.events)
             resumed = re.match(r"<\.\.\. (\w+) resumed>(.*)", rest)
@@ -155,7 +158,7 @@ class Trace:
                     for frame in _blobs(value):
                         self._frame("sent" if name == "sendto" else "received", frame)
             except hiredis.ProtocolError:
-                self._readers[name, descriptor] = hiredis.Reader()  # A wake-up of the node's own, not a connection.
+                self._readers[name, descriptor] = hiredis.Reader()  # The node's internal wake-up, not a connection.
 
     def _frame(self, direction: str, data: bytes) -> None:
         try:
@@ -167,10 +170,10 @@ class Trace:
                 self.events.append((direction, chosen_core.Message.decode(item.body)))
 
     def claims(self, own: str, other: str) -> dict[str, list[bool]]:
-        """For each kind of claim that depends on a write, whether that was synced before the claim left."""
+        """For each kind of message that depends on a write, whether the write was synced before each such message."""
         claims: dict[str, list[bool]] = {"vote request": [], "vote": [], "ack": [], "own count": []}
         acked = committed = 0
-        entries: dict[int, bytes] = {}  # What goes over the wire goes to the disk, byte for byte.
+        entries: dict[int, bytes] = {}  # An entry has the same bytes on the wire and on disk.
         for number, (what, value) in enumerate(self.events):
             if what in ("sent", "received") and value.kind == APPEND:
                 entries.update(_entries(value.data))
@@ -184,7 +187,7 @@ class Trace:
                 acked = value.index
                 claims["ack"].append(self._is_synced(entries[acked], number))
             elif value.kind == APPEND and value.commit > committed:
-                committed = value.commit  # Of two voters both are needed: the leader has counted itself.
+                committed = value.commit  # A quorum of two voters needs both, so the leader has counted itself.
                 claims["own count"].append(self._is_synced(entries[committed], number))
         return claims
 
@@ -226,7 +229,7 @@ def _blobs(value: Any) -> Iterator[bytes]:
 
 
 def _trace(server: EmbeddedServer, directory: Path, synchronous: str) -> dict[str, list[bool]]:  # noqa: F811
-    """Run two nodes under strace through an election and writes, and merge what both of them claimed."""
+    """Run two nodes under strace through an election and writes, and merge their `Trace.claims`."""
     processes = []
     files = []
     try:
@@ -264,7 +267,7 @@ needs_strace = pytest.mark.skipif(shutil.which("strace") is None, reason="strace
 @needs_strace
 @pytest.mark.parametrize("core_name", CORES)
 @pytest.mark.every_commit
-def test_every_vote_ack_and_self_count_follows_a_completed_sync_of_its_data(
+def test_votes_acks_and_leader_commits_are_sent_only_after_their_data_is_fsynced(
     server: EmbeddedServer,  # noqa: F811
     tmp_path: Path,
     core_name: str,
@@ -278,7 +281,7 @@ def test_every_vote_ack_and_self_count_follows_a_completed_sync_of_its_data(
 
 
 @needs_strace
-def test_the_watch_on_syncs_notices_when_they_are_off(server: EmbeddedServer, tmp_path: Path) -> None:  # noqa: F811
+def test_fsync_checker_detects_disabled_fsync(server: EmbeddedServer, tmp_path: Path) -> None:  # noqa: F811
     claims = _trace(server, tmp_path, "OFF")
     assert all(outcomes for outcomes in claims.values())
     assert not any(any(outcomes) for outcomes in claims.values())
@@ -297,13 +300,13 @@ _VOTED = ("write", ("a", _vote(2, "n1")))
         pytest.param([_VOTED, ("sync", ("a", 0))], False, id="a sync that began earlier"),
     ],
 )
-def test_the_watch_on_syncs_judges_a_vote_request_by_its_own_write(events: list[Any], is_synced: bool) -> None:
+def test_fsync_checker_matches_a_vote_request_to_the_write_of_that_vote(events: list[Any], is_synced: bool) -> None:
     trace = Trace("")
     trace.events = [*events, ("sent", SimpleNamespace(kind=VOTE, term=2))]
     assert trace.claims("n1", "n2")["vote request"] == [is_synced]
 
 
-def test_a_second_process_is_refused_the_data_directory(cluster: Cluster) -> None:  # noqa: F811
+def test_second_node_process_cannot_open_a_data_directory_in_use(cluster: Cluster) -> None:  # noqa: F811
     cluster.start("n1", "n2", bootstrap=True)
     options = ("--id", "n1", "--machine", "kv", "--data-dir", str(cluster.directory / "n1"))
     second = cluster.begin("node", *options)

@@ -90,7 +90,9 @@ def use_class(client, monitor):
 
 
 @pytest.mark.parametrize("key", [SIGNING, ENCRYPTING], ids=["signing", "encrypting"])
-def test_redis_sees_the_data_only_with_a_signing_key(server, tmp_path, key, caplog, monkeypatch):
+def test_redis_sees_plaintext_with_a_signing_key_but_not_with_an_encrypting_key(
+    server, tmp_path, key, caplog, monkeypatch
+):
     # zlib would hide the marker.
     monkeypatch.setattr("raftplug.classes.store.rows._is_incompressible", lambda data: True)
     caplog.set_level("INFO", "raftplug")
@@ -163,7 +165,7 @@ def assert_reported(url, key, traffic, is_unfinished):
 
 @pytest.mark.process
 @pytest.mark.every_commit
-def test_a_rotation_in_both_directions_fails_no_request(server, tmp_path):
+def test_key_rotation_between_signing_and_encryption_fails_no_request(server, tmp_path):
     file = tmp_path / "key"
     file.write_text(SIGNING)
     lengths = []
@@ -184,7 +186,7 @@ def test_a_rotation_in_both_directions_fails_no_request(server, tmp_path):
 
 @pytest.mark.process
 @pytest.mark.parametrize("how", ["reload", "kill"])
-def test_after_a_rotation_the_old_key_is_named_and_sends_nothing(server, tmp_path, how):
+def test_client_with_the_old_key_gets_an_error_and_sends_no_data_after_a_key_rotation(server, tmp_path, how):
     file = tmp_path / "key"
     file.write_text(SIGNING)
     with NodeProcesses("kv", (), url=server.url, options=lambda id: ["--key-file", str(file)]) as cluster:
@@ -216,7 +218,7 @@ def test_after_a_rotation_the_old_key_is_named_and_sends_nothing(server, tmp_pat
 
 
 @pytest.mark.process
-def test_without_the_package_a_reload_keeps_the_keys_and_a_start_fails(server, tmp_path):
+def test_encrypting_key_without_cryptography_is_ignored_on_reload_and_fails_at_startup(server, tmp_path):
     (tmp_path / "cryptography.py").write_text("raise ImportError('not installed')")
     file = tmp_path / "key"
     file.write_text(SIGNING)

@@ -1,4 +1,7 @@
-"""After the manual's procedure, no file in any data directory holds a deleted object's bytes, compressed or not."""
+"""Tests for `raftplug snapshot --erase`, on a shared three-node cluster (`shop`).
+
+After the manual's procedure, no file in any data directory holds a deleted object's bytes, compressed or not.
+"""
 
 import json
 import re
@@ -58,7 +61,7 @@ def raftplug_state_machines():
 
 
 def decompressed(data):
-    """Yield the content of each zlib stream in `data`, also of one whose end was overwritten."""
+    """Yield the content of each zlib stream in `data`, even of a stream whose end was overwritten."""
     for start in re.finditer(rb"\x78(?=[\x01\x5e\x9c\xda])", data):
         stream = zlib.decompressobj()
         parts = []
@@ -124,7 +127,7 @@ def parts_in(report):
 
 
 @pytest.mark.every_commit
-def test_the_manuals_procedure_leaves_no_byte_of_an_object_on_any_member(shop):
+def test_documented_erasure_removes_a_deleted_object_from_every_members_files(shop):
     text = section("inspecting.md", "Erase a deleted object").replace("\\\n", "")
     deletion = re.search(r"```python\n(.*?)```", text, re.DOTALL)[1]
     _, *command = shlex.split(re.search(r"^\$ (raftplug snapshot .*)", text, re.MULTILINE)[1])
@@ -178,7 +181,7 @@ def test_the_manuals_procedure_leaves_no_byte_of_an_object_on_any_member(shop):
         assert shop.files_with(ALICE, id) + shop.files_with(STREET, id) == []
 
 
-def test_it_names_what_still_holds_the_text_until_that_is_gone(shop):
+def test_erase_lists_the_objects_messages_and_records_that_still_contain_the_text(shop):
     address = "7 Quince Court"
     customers = shop.customers()
     named = shop.client("customers", session="importer")
@@ -199,7 +202,7 @@ def test_it_names_what_still_holds_the_text_until_that_is_gone(shop):
     assert parts_in(shop.erase("customers", address)) == ["idempotency_record"]
 
 
-def test_a_value_that_a_single_instance_has_dropped_leaves_every_file(shop):
+def test_erase_removes_an_overwritten_value_of_a_single_instance_from_every_file(shop):
     address = "9 Tamarind Row"
     owner = raftplug.proxy(shop.kind, shop.client("owner"), PATIENCE_S)
     owner.move(address)
@@ -219,7 +222,7 @@ def test_a_value_that_a_single_instance_has_dropped_leaves_every_file(shop):
         (["--group", "customers", "--erase", "a", "--id", "n1"], "every member"),
     ],
 )
-def test_an_erasure_that_could_prove_nothing_is_refused(shop, arguments, error):
+def test_erase_rejects_an_unsupported_group_an_empty_text_or_a_single_node(shop, arguments, error):
     done = shop.run("snapshot", *arguments)
     assert done.returncode != 0
     assert error in done.stderr

@@ -1,4 +1,7 @@
-"""On three real nodes under transfers and killed leaders, an export is exact, or fails and leaves nothing."""
+"""`raftplug objects export` on three real nodes, during money transfers between wallets and leader kills.
+
+An export either has the exact total balance, or fails and leaves no file.
+"""
 
 import json
 import subprocess
@@ -95,7 +98,7 @@ def cents_in(items):
     return [item["state"]["cents"] for item in items]
 
 
-def test_ten_exports_each_sum_exactly_or_leave_no_file(tmp_path):
+def test_export_during_transfers_and_leader_kills_is_consistent_or_leaves_no_file(tmp_path):
     folder = tmp_path / "exports"
     folder.mkdir()
     exact = {}
@@ -117,14 +120,14 @@ def test_ten_exports_each_sum_exactly_or_leave_no_file(tmp_path):
         assert {(len(cents), sum(cents)) for cents in exact.values()} == {(len(KEYS), START * len(KEYS))}
         assert len({tuple(cents) for cents in exact.values()}) == len(exact) >= 8
 
-        # A reader that leaves early ends the command without a message.
+        # If the reader closes the pipe early, the command exits without a message.
         words = [sys.executable, "-m", "raftplug", "objects", "export", "--redis", bank.url]
         with subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:
             assert json.loads(process.stdout.readline())["key"] == KEYS[0]
             process.stdout.close()
             assert (process.stderr.read(), process.wait()) == (b"", 1)
 
-        # The leader dies in the middle of the copy, which starts again at the next one.
+        # The leader dies in the middle of the copy, which restarts from the next leader.
         def kill_once(done, total):
             if len(bank.cluster.nodes) == len(PEERS):
                 assert done < total
@@ -134,7 +137,7 @@ def test_ten_exports_each_sum_exactly_or_leave_no_file(tmp_path):
         with raftplug.Client(bank.url, settings=settings) as client:
             assert sum(cents_in(raftplug.export_objects(client, progress=kill_once))) == START * len(KEYS)
 
-        # Without a majority, there is one line and no file.
+        # Without a quorum, the command prints a one-line error and creates no file.
         bank.kill_leader()
         refused(invoke("objects", "export", str(folder / "late"), "--redis", bank.url, "--timeout", "1"), 1, "Error: ")
         assert set(folder.iterdir()) == set(exact)

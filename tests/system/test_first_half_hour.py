@@ -1,4 +1,4 @@
-"""The mistakes of a first half hour get advice that leads to working code."""
+"""A new user's typical mistakes with `Replica`, proxies and commands get errors that say how to fix them."""
 
 from dataclasses import dataclass
 
@@ -51,19 +51,19 @@ def replica(machine, noop, heartbeat=0.5):
 
 @pytest.mark.parametrize("noop", [Step(0), None])
 @pytest.mark.parametrize("machine", [Typed, Identifying])
-def test_a_program_for_little_raft_keeps_its_timing_and_is_told_once_about_ids(caplog, machine, noop):
+def test_replica_accepts_little_raft_timing_and_warns_once_if_the_machine_lacks_get_id(caplog, machine, noop):
     replica(machine(), noop)._propose_pending()
     assert caplog.text.count("return transition.get_id()") == (machine is Typed)
 
 
-def test_a_refused_dataclass_names_types_and_a_heartbeat_must_precede_the_election():
+def test_replica_rejects_an_unregistered_dataclass_and_a_too_long_heartbeat_with_advice():
     with pytest.raises(InvalidTransition, match=r"types = raftplug.Types\(Step\)"):
         replica(Untyped(), Step(0))
     with pytest.raises(InvalidArgument, match="longer than the heartbeat"):
         replica(Typed(), None, heartbeat=0.75)
 
 
-def test_a_proxy_tells_swapped_arguments_and_typos_from_attributes():
+def test_proxy_errors_explain_swapped_arguments_typos_and_attribute_access():
     with raftplug.Client("memory://mistakes") as client:
         for make in (raftplug.proxy, raftplug.async_proxy, raftplug.objects, raftplug.async_objects):
             with pytest.raises(InvalidArgument, match=r"pass \(Seats, client\)"):
@@ -73,7 +73,7 @@ def test_a_proxy_tells_swapped_arguments_and_typos_from_attributes():
                 getattr(raftplug.proxy(Seats, client), name)
 
 
-def test_commands_name_the_next_step():
+def test_command_errors_suggest_the_next_step():
     refused(invoke("kv", "set", "a", "b"), 2, "Did you mean 'put'")
     refused(invoke("kv", "put", "n", "-1"), 2, "negative number", "then --")
     refused(invoke("kv", "put", "--redis", REFUSED_URL, "--timeout", "1", "--", "n", "-1"), 1, "`raftplug dev`")

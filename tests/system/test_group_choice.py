@@ -1,4 +1,4 @@
-"""A command without --group takes the only group that fits, and never leaves one in which it would work."""
+"""A command without --group picks the only suitable group, but never switches away from a group where it would work."""
 
 from contextlib import contextmanager
 
@@ -50,7 +50,7 @@ def chosen(done):
     return done.stderr.partition("using group ")[2].partition(",")[0]
 
 
-def test_each_command_finds_its_state_machine(tmp_path):
+def test_command_without_group_option_picks_the_group_that_runs_its_state_machine(tmp_path):
     with serving(tmp_path, default="kv", bank=Bank(), locks="primitives", db="sqlite", jobs="queue") as run:
         assert not chosen(run("kv put a 1"))
         assert not chosen(run("members list"))
@@ -64,7 +64,7 @@ def test_each_command_finds_its_state_machine(tmp_path):
 
 
 @pytest.mark.slow
-def test_the_only_group_fits_every_command(tmp_path):
+def test_command_without_group_option_uses_the_only_group(tmp_path):
     with serving(tmp_path, names="kv") as run:
         for line in ("kv put a 1", "members list", 'read {"op":"get","key":"a"}'):
             assert chosen(run(line)) == "names"
@@ -73,7 +73,7 @@ def test_the_only_group_fits_every_command(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_call_finds_the_class_with_its_method_and_no_command_guesses(tmp_path):
+def test_read_picks_the_group_by_method_name_and_ambiguous_commands_list_the_groups(tmp_path):
     with serving(tmp_path, bank=Bank(), clock=Clock(), a="kv", b="kv") as run:
         assert chosen(run('read ["hour"]')) == "clock"
         for line in ("kv put a 1", "objects show", "members list"):
@@ -81,7 +81,7 @@ def test_a_call_finds_the_class_with_its_method_and_no_command_guesses(tmp_path)
 
 
 @pytest.mark.slow
-def test_a_named_group_is_kept_but_a_list_of_groups_names_none(tmp_path):
+def test_explicit_group_disables_automatic_choice_but_a_configured_group_list_does_not(tmp_path):
     file = tmp_path / "raftplug.toml"
     with serving(tmp_path, default=Bank(), locks="primitives") as run:
         assert run("lock ls --group default").exit_code == 2
@@ -93,7 +93,7 @@ def test_a_named_group_is_kept_but_a_list_of_groups_names_none(tmp_path):
 
 
 @pytest.mark.slow
-def test_writes_stay_with_a_default_group_that_runs_a_subclass_or_is_down(tmp_path):
+def test_kv_put_stays_with_the_default_group_if_that_runs_a_subclass_or_is_down(tmp_path):
     with serving(tmp_path, default=Audited(), other="kv") as run:
         assert not chosen(run("kv put a 1"))
     with serving(tmp_path, bootstrap=False, other="kv") as run:

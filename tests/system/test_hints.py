@@ -41,7 +41,7 @@ def run(*arguments):
 
 
 @pytest.mark.slow
-def test_mistakes_and_failed_upgrades_are_explained(tmp_path):
+def test_commands_give_hints_for_a_wrong_group_a_wrong_method_and_a_failed_migration(tmp_path):
     url = "memory://hints"
 
     def node(groups, **options):
@@ -85,7 +85,7 @@ def test_mistakes_and_failed_upgrades_are_explained(tmp_path):
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize(("group", "advice"), [("default", "majority"), ("bank", "not started")])
-def test_a_timeout_points_to_status(group, advice, tmp_path):
+def test_hint_for_a_timeout_suggests_raftplug_status(group, advice, tmp_path):
     url = f"memory://hints-{group}"
     with (
         raftplug.Node("n1", peers=["n1", "n2"], url=url, data_dir=tmp_path, groups={"default": "kv"}, bootstrap=True),
@@ -99,17 +99,17 @@ def test_a_timeout_points_to_status(group, advice, tmp_path):
 
 
 @pytest.mark.parametrize("error", [Unavailable("no leader answered"), Unavailable("no node of group")])
-def test_a_text_alone_gives_no_hint(error):
+def test_hint_is_not_derived_from_the_error_message_alone(error):
     assert hint(error, "bank", pytest.fail) is None
 
 
 @pytest.mark.slow
-def test_status_does_not_point_to_itself():
+def test_status_error_does_not_suggest_running_status():
     code, printed = run("status", "--redis", "memory://hints-empty", "--group", "bank", "--timeout", "0.2")
     assert code == 1 and "no node" in printed and "without --group" not in printed
 
 
-def test_long_lists_of_plugins_stay_in_their_column():
+def test_plugins_table_keeps_long_lists_within_their_column():
     header, *rows = run("plugins")[1].splitlines()
     start = header.index("SERVICES")
     assert not any(row[start - 2 : start].strip() for row in rows)

@@ -1,4 +1,4 @@
-"""Ids keep their type: what is printed can be given back."""
+"""Node ids, group names and numbers on the command line.  A printed id parses back to the same value and type."""
 
 from __future__ import annotations
 
@@ -28,20 +28,20 @@ class Sum(StateMachine):
 
 
 @pytest.mark.parametrize("id", [0, 1, 42, (1 << 63) - 1, "n1", "1a", "a1", "1.5", "-1", "1e5", "_", "x" * 64])
-def test_what_is_printed_for_an_id_is_read_as_that_id(id: Any) -> None:
+def test_printed_node_id_parses_back_to_the_same_value_and_type(id: Any) -> None:
     assert check_id(id) == id
     read = parse_id(str(id))
     assert read == id and type(read) is type(id)
 
 
 @pytest.mark.parametrize("id", ["1", "0", "42", "007", "9" * 19, str(1 << 63), "9" * 64])
-def test_a_text_of_digits_is_a_deprecated_id_that_the_command_line_can_name(id: str) -> None:
+def test_digit_string_node_id_is_deprecated_but_can_be_given_on_the_command_line(id: str) -> None:
     with pytest.warns(DeprecationWarning, match="a string of digits"):
         node = raftplug.Node(id, peers=[id], redis="memory://x", storage=MemoryStorage(id), state_machine=Sum())
     assert node.id == id == as_known(parse_id(id), [7, "n1", id])
 
 
-def test_two_peers_that_print_alike_are_refused() -> None:
+def test_check_ids_rejects_an_integer_and_a_string_id_that_print_alike() -> None:
     with pytest.raises(InvalidArgument, match="name the same node"):
         check_ids([1, "1"])
 
@@ -50,20 +50,20 @@ NO_IDS = ["", "9" * 70, "9" * 5_000, "\u0661", "a b", "~c", "x" * 65, "1,2"]
 
 
 @pytest.mark.parametrize("text", NO_IDS)
-def test_what_is_no_id_is_refused_on_the_command_line(text: str) -> None:
+def test_invalid_node_id_is_rejected_on_the_command_line(text: str) -> None:
     with pytest.raises(InvalidArgument):
         parse_id(text)
     result = CliRunner().invoke(main, ["members", "remove", text, "--redis", "memory://nobody", "--timeout", "1"])
     assert result.exit_code == 2 and result.output.count("\n") == 1 and "-1" not in result.output
 
 
-def test_a_count_on_the_command_line_has_a_bound() -> None:
+def test_sim_rejects_an_out_of_range_seed_or_event_count() -> None:
     for option in ("--seeds", "--events"):
         result = CliRunner().invoke(main, ["sim", option, "9" * 26])
         assert result.exit_code == 2 and "range" in result.output
 
 
-def test_groups_are_texts_of_digits_too() -> None:
+def test_group_name_may_be_a_digit_string_but_not_an_integer() -> None:
     assert check_group("2024") == "2024"
     with pytest.raises(InvalidArgument):
         check_group(2024)
@@ -72,7 +72,7 @@ def test_groups_are_texts_of_digits_too() -> None:
 @pytest.mark.parametrize(
     "text", ["1e999", "[-1e999]", "[1e400]", '{"a": [1, 1e309]}', "NaN", "Infinity", "[-Infinity]"]
 )
-def test_a_number_that_no_float_can_be_is_refused_on_the_command_line(text: str) -> None:
+def test_propose_and_read_reject_nan_infinity_and_overflowing_floats(text: str) -> None:
     for what in ("propose", "read"):
         result = CliRunner().invoke(main, [what, text, "--redis", "memory://nobody", "--timeout", "1"])
         assert result.exit_code == 2, result.output
@@ -81,13 +81,15 @@ def test_a_number_that_no_float_can_be_is_refused_on_the_command_line(text: str)
     assert result.exit_code == 2 and "is not JSON that raftplug supports" in result.output
 
 
-def test_every_number_that_a_float_can_be_is_taken_on_the_command_line() -> None:
+def test_parse_json_accepts_finite_floats_up_to_the_extremes() -> None:
     for text in ("1e308", "-1.7976931348623157e308", "5e-324", "1e-999", "0.1", "-0.0", "12"):
         assert repr(options.parse_json(text, "x")) == repr(json.loads(text))
 
 
 @pytest.mark.slow
-def test_members_whose_ids_are_numbers_can_be_listed_removed_and_led(server: EmbeddedServer, tmp_path: Path) -> None:
+def test_members_snapshot_backup_and_restore_commands_accept_integer_node_ids(
+    server: EmbeddedServer, tmp_path: Path
+) -> None:
     cluster = Cluster(server, tmp_path)
     peers = ("1", "2", "n3")
     try:

@@ -27,7 +27,7 @@ def error_of(*words, **environment):
 
 
 @pytest.mark.parametrize("quote", ["'", '"'])
-def test_a_quoted_url_is_refused_for_its_quotes_and_is_not_shown(quote, tmp_path):
+def test_error_for_a_quoted_url_mentions_the_quotes_and_hides_the_password(quote, tmp_path):
     url = f"{quote}redis://:s3cret@127.0.0.1:9{quote}"
     (tmp_path / "node.toml").write_text(CONFIG + 'data_dir = "data"\n')
     with pytest.raises(InvalidArgument) as from_client:
@@ -54,21 +54,21 @@ def test_a_quoted_url_is_refused_for_its_quotes_and_is_not_shown(quote, tmp_path
     ids=["configuration", "key", "url", "dump", "export"],
 )
 @pytest.mark.parametrize("form", ["utf-16-le", "utf-16-be", "gzip"])
-def test_a_file_in_another_encoding_is_refused_for_that(command, text, form, tmp_path):
+def test_error_for_a_utf_16_or_gzipped_input_file_names_the_encoding(command, text, form, tmp_path):
     (tmp_path / "FILE").write_bytes(gzip.compress(text.encode()) if form == "gzip" else text.encode(form))
     error = error_of(*command.split(), **({"RAFTPLUG_REDIS_FILE": "FILE"} if command == "status" else {}))
     assert ("gzip" if form == "gzip" else UTF_16) in error
 
 
 @pytest.mark.parametrize("encoding", ["utf-16-le", "utf-16-be"])
-def test_a_token_file_in_utf_16_is_refused_for_that(encoding, tmp_path):
+def test_error_for_a_utf_16_token_file_names_the_encoding(encoding, tmp_path):
     (tmp_path / "tokens").write_text(f"{'t' * 32} write\n", encoding)
     with pytest.raises(InvalidArgument, match=UTF_16):
         read_tokens("tokens")
 
 
 @pytest.mark.parametrize("command", ["verify FILE", "restore FILE --id n1 --peers n1 --data-dir data"])
-def test_a_gzipped_backup_is_refused_for_that(command, tmp_path):
+def test_verify_and_restore_name_gzip_when_rejecting_a_gzipped_backup(command, tmp_path):
     (tmp_path / "FILE").write_bytes(gzip.compress(b"a backup"))
     assert "gzip" in error_of(*command.split())
 
@@ -86,7 +86,7 @@ def test_a_gzipped_backup_is_refused_for_that(command, tmp_path):
         ("ARCHIVE_RETENTION_MS", "180d", None),
     ],
 )
-def test_the_check_warns_of_quoted_directories_and_of_minutes_that_look_like_months(variable, value, warning, tmp_path):
+def test_config_check_warns_of_quoted_paths_and_minutes_that_look_like_months(variable, value, warning, tmp_path):
     (tmp_path / "node.toml").write_text(CONFIG + 'data_dir = "data"\narchive_dir = "archive"\n')
     done = invoke("config", "check", "node.toml", **{f"RAFTPLUG_{variable}": value})
     assert done.returncode == 0
@@ -95,7 +95,7 @@ def test_the_check_warns_of_quoted_directories_and_of_minutes_that_look_like_mon
 
 
 @pytest.mark.process
-def test_a_node_warns_of_a_quoted_option_and_of_a_retention_in_its_file(tmp_path):
+def test_node_warns_of_a_quoted_data_dir_and_of_minutes_that_look_like_months(tmp_path):
     (tmp_path / "node.toml").write_text(CONFIG + 'archive_dir = "archive"\narchive_retention_ms = "6M"\n')
     node = Running(tmp_path / "logs", "node", "--config", "node.toml", '--data-dir="data"')
     try:
@@ -108,13 +108,13 @@ def test_a_node_warns_of_a_quoted_option_and_of_a_retention_in_its_file(tmp_path
 @pytest.mark.parametrize(
     "command", ["config check FILE", f"status --redis {REFUSED_URL} --key-file FILE"], ids=["toml", "key"]
 )
-def test_an_invalid_file_in_utf_8_is_not_blamed_on_its_encoding(command, tmp_path):
+def test_error_for_an_invalid_utf_8_file_does_not_blame_the_encoding(command, tmp_path):
     (tmp_path / "FILE").write_text("short")
     error = error_of(*command.split())
     assert "FILE" in error and UTF_16 not in error
 
 
-def test_a_large_gzipped_dump_is_refused_for_that(tmp_path):
+def test_kv_load_names_gzip_when_rejecting_a_large_gzipped_dump(tmp_path):
     (tmp_path / "FILE").write_bytes(gzip.compress(bytes(1 << 20), compresslevel=0))
     assert "gzip" in error_of("kv", "load", "FILE", "--redis", REFUSED_URL)
 

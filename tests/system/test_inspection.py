@@ -36,7 +36,7 @@ def files(directory: Path) -> dict[str, bytes]:
     return {path.name: path.read_bytes() for path in directory.iterdir()}
 
 
-def test_the_log_of_a_stopped_node_is_shown_and_left_as_it_is(stopped: Path) -> None:
+def test_log_prints_the_entries_of_a_stopped_node_without_changing_its_files(stopped: Path) -> None:
     before = files(stopped)
     done = CliRunner().invoke(main, ["log", str(stopped), "--group", "g", "--from", "39", "--json"])
     assert done.exit_code == 0, done.output
@@ -54,7 +54,7 @@ def test_the_log_of_a_stopped_node_is_shown_and_left_as_it_is(stopped: Path) -> 
     assert files(stopped) == before
 
 
-def test_a_log_without_entries_to_show_says_why(stopped: Path, tmp_path: Path) -> None:
+def test_log_explains_why_there_are_no_entries_to_show(stopped: Path, tmp_path: Path) -> None:
     with Node(
         "n1", peers=["n1"], url="memory://log", data_dir=tmp_path / "clean", groups={"g": Cart()}, bootstrap=True
     ) as node:
@@ -65,7 +65,7 @@ def test_a_log_without_entries_to_show_says_why(stopped: Path, tmp_path: Path) -
     assert not CliRunner().invoke(main, ["log", str(stopped), "--group", "g"]).stderr
 
 
-def test_a_sound_directory_is_verified_and_left_as_it_is(stopped: Path) -> None:
+def test_verify_accepts_an_intact_data_directory_without_changing_it(stopped: Path) -> None:
     before = files(stopped)
     done = CliRunner().invoke(main, ["verify", str(stopped), "--json"])
     assert done.exit_code == 0, done.output
@@ -74,7 +74,7 @@ def test_a_sound_directory_is_verified_and_left_as_it_is(stopped: Path) -> None:
     assert files(stopped) == before
 
 
-def test_damage_of_a_log_is_named(stopped: Path) -> None:
+def test_verify_names_the_file_and_the_index_of_a_corrupt_log_entry(stopped: Path) -> None:
     transition = codec.encode({"add": 20})
     (path,) = (path for path in stopped.iterdir() if transition in path.read_bytes())
     data = bytearray(path.read_bytes())
@@ -88,7 +88,7 @@ def test_damage_of_a_log_is_named(stopped: Path) -> None:
     assert files(stopped) == before
 
 
-def test_a_snapshot_whose_digest_is_wrong_is_named(stopped: Path) -> None:
+def test_verify_reports_a_snapshot_with_a_wrong_digest(stopped: Path) -> None:
     storage = DirectoryStorage(stopped, "n1")
     stored = storage.load("g")
     assert stored is not None

@@ -1,4 +1,4 @@
-"""Snapshots that are larger than anybody's memory should be, in real processes over a real server."""
+"""Snapshots that are much larger than a node's allowed memory growth, with real processes and a real server."""
 
 from __future__ import annotations
 
@@ -29,8 +29,8 @@ PATIENCE_S = 60 + MEGABYTES / 2
 GROWTH_MB = 64
 NODES = ("n1", "n2", "n3")
 
-# Its state is a seed, a size and a few counters, so that the memory that is seen is the snapshots' and not the state's;
-# what it streams is as long as it says, and checked by whoever loads it.
+# The state is only a seed, a size and a few counters, so any memory growth comes from snapshot handling.  The machine
+# streams a snapshot of the requested size, and `load_snapshot` verifies its content.
 MACHINE = """
 import hashlib, os
 from raftplug import StateMachine, hookimpl
@@ -87,7 +87,7 @@ def raftplug_state_machines():
 
 
 class Large:
-    """Processes with that machine."""
+    """Node processes that run MACHINE."""
 
     def __init__(self, server: EmbeddedServer, directory: Path) -> None:
         self.path = installed(directory, "large", MACHINE)
@@ -103,7 +103,8 @@ class Large:
 
     def start(self, *names: str, bootstrap: bool = False) -> None:
         options = ["--peers", ",".join(NODES), "--bootstrap"] if bootstrap else []
-        # A snapshot when the test says so; and a busy machine changes no leader: the next one needs no snapshot.
+        # Take snapshots only on request.  The long election timeout prevents a leader change on a busy host, since the
+        # next leader would not need to send a snapshot.
         more = {"SNAPSHOT_ENTRIES": "0", "KEEP_ENTRIES": "0", "ELECTION_TIMEOUT_MS": "2000"}
         environment = {f"RAFTPLUG_{key}": value for key, value in more.items()}
         for name in names:
@@ -115,7 +116,7 @@ class Large:
         return dict(rows.get(name, {"applied": None, "problems": []}))
 
     def fetched(self, name: str) -> int | None:
-        """How many pieces of a snapshot it has fetched; None when it fetches none."""
+        """How many snapshot pieces the node has downloaded, or None if it is not downloading."""
         for problem in self.row(name)["problems"]:
             if problem.startswith("downloading the snapshot"):
                 return int(problem.split(": ")[1].split(" ")[0])
@@ -125,7 +126,7 @@ class Large:
         return int(self.client.status()["term"])
 
     def begin_writing(self) -> None:
-        """One write after another, in a thread, until `end_writing`."""
+        """Write continuously in a thread, until `end_writing`."""
         self._writing = True
         self._thread = threading.Thread(target=self._write)
         self._thread.start()
@@ -147,7 +148,7 @@ class Large:
         assert not self.errors, self.errors
 
     def memory_mb(self, name: str, key: str) -> float:
-        """VmRSS (now) or VmHWM (at most, since `forget_peak`) of a node, MB."""
+        """A node's VmRSS (current) or VmHWM (peak since `forget_peak`), in MB."""
         status = Path(f"/proc/{self.nodes[name].process.pid}/status").read_text()
         return int(next(line for line in status.splitlines() if line.startswith(key + ":")).split()[1]) / 1000
 
@@ -174,7 +175,7 @@ def large(server: EmbeddedServer, tmp_path: Path) -> Iterator[Large]:
 
 
 def one_behind(large: Large) -> tuple[str, str]:
-    """Leader, and a node that is down and needs a large snapshot."""
+    """Start the cluster, and return the leader and a stopped follower that will need a large snapshot."""
     large.start(*NODES, bootstrap=True)
     large.client.propose({"add": 1})
     leader = str(large.client.status()["leader"])
@@ -186,7 +187,7 @@ def one_behind(large: Large) -> tuple[str, str]:
 
 @pytest.mark.skipif(sys.platform != "linux", reason="it reads /proc")
 @pytest.mark.slow
-def test_a_large_snapshot_is_made_and_installed_while_writes_go_on_in_little_memory(large: Large) -> None:
+def test_large_snapshot_is_created_and_installed_in_bounded_memory_while_writes_continue(large: Large) -> None:
     leader, behind = one_behind(large)
     term = large.term()
     for name in large.nodes:
@@ -197,7 +198,7 @@ def test_a_large_snapshot_is_made_and_installed_while_writes_go_on_in_little_mem
     assert large.client.snapshot(leader, timeout=PATIENCE_S)["bytes"] > MEGABYTES * 1_000_000
     made_in = time.monotonic() - began
     large.start(behind)
-    before[behind] = min(before.values())  # What a node needs that fetches nothing.
+    before[behind] = min(before.values())  # The baseline is a node that downloads nothing.
     began = time.monotonic()
     wait_for(lambda: large.fetched(behind), "a snapshot is fetched")
     written = large.written
@@ -218,7 +219,7 @@ def test_a_large_snapshot_is_made_and_installed_while_writes_go_on_in_little_mem
 
 
 @pytest.mark.slow
-def test_a_fetch_that_was_killed_in_the_middle_goes_on_where_it_stopped(large: Large) -> None:
+def test_snapshot_download_resumes_where_it_stopped_after_the_follower_is_killed(large: Large) -> None:
     leader, behind = one_behind(large)
     large.client.snapshot(leader, timeout=PATIENCE_S)
     large.start(behind)
@@ -228,7 +229,7 @@ def test_a_fetch_that_was_killed_in_the_middle_goes_on_where_it_stopped(large: L
     with contextlib.closing(DirectoryStorage(large.directory / behind, behind)) as storage:
         stored = storage.load("g")
     assert stored is not None and stored.incoming is not None
-    assert stored.incoming.have > pieces // 5  # All but the few whose write was under way.
+    assert stored.incoming.have > pieces // 5  # All but the few whose write was in progress.
     large.start(behind)
     assert wait_for(lambda: large.fetched(behind), "the fetch goes on") >= stored.incoming.have
     target = large.row(leader)["applied"]

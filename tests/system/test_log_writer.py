@@ -1,4 +1,4 @@
-"""The log of `raftplug node` never blocks its caller, and accounts for every line."""
+"""`LogWriter`, the log handler of `raftplug node`, never blocks its caller, and counts the lines that it drops."""
 
 import logging
 import os
@@ -13,7 +13,7 @@ def log(writer, text):
 
 
 @pytest.mark.parametrize("is_blocking", [True, False])
-def test_a_full_pipe_blocks_no_caller_and_each_line_is_written_or_counted(is_blocking):
+def test_log_writer_never_blocks_on_a_full_pipe_and_counts_dropped_lines(is_blocking):
     source, sink = os.pipe()
     os.set_blocking(sink, is_blocking)
     with open(source) as reader, open(sink, "w") as stream:
@@ -33,7 +33,7 @@ def test_a_full_pipe_blocks_no_caller_and_each_line_is_written_or_counted(is_blo
         assert (accounted, reader.readline(), writer._problems()) == (500, "end\n", [])
 
 
-def test_lines_that_a_failing_stream_loses_are_counted(tmp_path):
+def test_log_writer_counts_lines_lost_to_write_errors(tmp_path):
     with open(tmp_path / "log", "w") as writable, open(tmp_path / "log") as stream:
         writer = LogWriter(stream)
         log(writer, "a")

@@ -1,4 +1,4 @@
-"""What state machines may be, in real processes on a real server: slow, diverged, in batches, with their own disk."""
+"""Slow, nondeterministic, batching and persistent state machines, mostly in real processes on a real server."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def raftplug_state_machines():
 
 
 class Odd:
-    """Three processes with that machine."""
+    """Three node processes that run MACHINE, which sleeps on request, and is nondeterministic if MOODY is set."""
 
     def __init__(self, server: EmbeddedServer, directory: Path) -> None:
         self.path = installed(directory, "odd", MACHINE)
@@ -86,7 +86,7 @@ def client(odd: Odd) -> Iterator[raftplug.Client]:
         yield client
 
 
-def test_an_apply_of_two_seconds_on_every_replica_costs_no_election() -> None:
+def test_two_second_apply_on_every_replica_causes_no_election() -> None:
     class Slow(Sum):
         def apply_transition(self, transition: Any) -> int:
             cluster.sleep(transition)
@@ -111,7 +111,9 @@ def test_an_apply_of_two_seconds_on_every_replica_costs_no_election() -> None:
         assert seen() == (leader, 3, terms)
 
 
-def test_a_slow_machine_moves_to_its_own_thread_and_needs_no_action(odd: Odd, client: raftplug.Client) -> None:
+def test_slow_state_machine_moves_to_a_dedicated_thread_and_is_not_reported_as_a_problem(
+    odd: Odd, client: raftplug.Client
+) -> None:
     odd.start()
     assert client.propose_many([{"add": 1, "sleep": 2}] * 2, timeout=60) == [None, None]
     assert client.read(None) == 2
@@ -120,7 +122,7 @@ def test_a_slow_machine_moves_to_its_own_thread_and_needs_no_action(odd: Odd, cl
         assert odd.problems(name) == "", "it needs no action"
 
 
-def test_the_replica_whose_machine_is_not_deterministic_is_named_and_serves_nothing(
+def test_diverged_replica_is_reported_and_refuses_reads_while_the_others_continue(
     odd: Odd, client: raftplug.Client
 ) -> None:
     odd.start(n2={"MOODY": "1"})
@@ -141,7 +143,7 @@ def test_the_replica_whose_machine_is_not_deterministic_is_named_and_serves_noth
     assert json.dumps(odd.status())
 
 
-def test_a_node_stops_in_bounded_time_while_its_machine_is_at_work(odd: Odd, client: raftplug.Client) -> None:
+def test_node_shuts_down_in_bounded_time_while_its_state_machine_is_busy(odd: Odd, client: raftplug.Client) -> None:
     odd.start()
     client.propose({"add": 1})
     future = client.propose_async({"sleep": 3_600}, timeout=20)
@@ -208,7 +210,7 @@ def raftplug_state_machines():
 """
 
 
-def test_a_machine_with_its_own_disk_is_given_batches_and_after_a_kill_nothing_twice(
+def test_persistent_state_machine_gets_batches_and_reapplies_nothing_after_a_kill(
     server: EmbeddedServer, tmp_path: Path
 ) -> None:
     path = installed(tmp_path, "on_disk", ON_DISK)

@@ -1,4 +1,4 @@
-"""Members come and go, and leadership moves, on real processes over a real server."""
+"""Membership changes, leadership transfer and `raftplug members recover`, with real processes and a real server."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ pytestmark = [pytest.mark.process, pytest.mark.slow]
 
 @pytest.fixture
 def three(cluster: Cluster) -> Cluster:
-    """Three nodes that have just been bootstrapped, and hold something."""
+    """Three newly bootstrapped nodes, in which the key "a" has the value "before"."""
     cluster.start(*PEERS, bootstrap=True)
     cluster.propose({"op": "put", "key": "a", "value": "before"})
     return cluster
@@ -38,7 +38,7 @@ def members(cluster: Cluster, action: str, *arguments: str) -> dict[str, Any]:
 
 
 class Load:
-    """A client that writes all the time: `gap` is the longest time, s, between two acknowledgements."""
+    """A client that writes continuously.  `gap` is the longest time between two acknowledgements, in seconds."""
 
     def __init__(self, cluster: Cluster) -> None:
         self.written: list[int] = []
@@ -67,14 +67,14 @@ class Load:
         self._client.close()
 
 
-def test_a_node_joins_catches_up_and_votes_while_writes_go_on(three: Cluster) -> None:
+def test_added_node_catches_up_and_counts_toward_the_quorum_while_writes_continue(three: Cluster) -> None:
     load = Load(three)
     three.start("n4", join=True)
     assert members(three, "add", "n4")["voters"] == ["n1", "n2", "n3", "n4"]
     wait_until(lambda: len(load.written) > 100, "writes go on")
     load.end()
     assert not load.errors
-    # With two of the first three gone, n4 is needed for a quorum of three of four: one may go.
+    # With one of the original nodes down, the quorum of three out of four needs n4.
     three.kill(next(name for name in PEERS if name != three.leader()))
     assert three.read("a") == "before"
     three.propose({"op": "put", "key": "a", "value": "after"})
@@ -82,7 +82,7 @@ def test_a_node_joins_catches_up_and_votes_while_writes_go_on(three: Cluster) ->
 
 
 @pytest.mark.every_commit
-def test_every_node_is_replaced_one_by_one_and_nothing_is_lost(three: Cluster) -> None:
+def test_replacing_every_node_in_turn_under_load_loses_no_write(three: Cluster) -> None:
     load = Load(three)
     for old, new in (("n1", "m1"), ("n2", "m2"), ("n3", "m3")):
         three.start(new, join=True)
@@ -97,7 +97,7 @@ def test_every_node_is_replaced_one_by_one_and_nothing_is_lost(three: Cluster) -
     assert three.read("load") == "".join(f"{number};" for number in load.written)
 
 
-def test_a_removed_leader_hands_over_by_stepping_down(three: Cluster) -> None:
+def test_removed_leader_exits_and_another_node_takes_over(three: Cluster) -> None:
     leader = three.leader()
     now = members(three, "remove", leader)
     assert leader not in now["voters"]
@@ -106,7 +106,7 @@ def test_a_removed_leader_hands_over_by_stepping_down(three: Cluster) -> None:
     three.propose({"op": "put", "key": "a", "value": "after"})
 
 
-def test_a_member_set_survives_a_restart_of_all(three: Cluster) -> None:
+def test_membership_survives_a_restart_of_all_nodes(three: Cluster) -> None:
     three.start("n4", join=True)
     members(three, "add", "n4", "--learner")
     members(three, "demote", next(name for name in PEERS if name != three.leader()))
@@ -118,14 +118,14 @@ def test_a_member_set_survives_a_restart_of_all(three: Cluster) -> None:
     assert members(three, "list") == before
 
 
-def test_leadership_moves_to_a_named_node_at_once(three: Cluster) -> None:
+def test_members_transfer_moves_leadership_to_the_named_node(three: Cluster) -> None:
     other = next(name for name in PEERS if name != three.leader())
     done = succeeded(three.run("members transfer", other, "--json"))
     assert json.loads(done.stdout) == {"leader": other}
     assert three.leader() == other
 
 
-def test_whoever_prefers_not_to_lead_leaves_it_to_the_others(cluster: Cluster) -> None:
+def test_nodes_with_lead_reluctance_lead_only_if_the_preferred_node_is_down(cluster: Cluster) -> None:
     reluctant = Settings(lead_reluctance=10)
     timeout_s = reluctant.election_timeout_ms / 1000
     with Deployment(cluster.directory) as site:  # On virtual time, so that the order of the timers is certain.
@@ -139,7 +139,7 @@ def test_whoever_prefers_not_to_lead_leaves_it_to_the_others(cluster: Cluster) -
         site.until(lambda: site.nodes["n1"].leader in ("n1", "n2"))  # They do lead if no other node can.
 
 
-def test_a_node_that_was_down_when_it_was_removed_disturbs_nobody_and_stops(three: Cluster) -> None:
+def test_node_removed_while_down_exits_on_restart_without_causing_an_election(three: Cluster) -> None:
     removed = next(name for name in PEERS if name != three.leader())
     three.kill(removed)
     members(three, "remove", removed)
@@ -151,7 +151,7 @@ def test_a_node_that_was_down_when_it_was_removed_disturbs_nobody_and_stops(thre
     assert (after["term"], after["leader"]) == (before["term"], before["leader"])
 
 
-def test_a_lost_disk_counts_for_nothing_under_its_old_id_until_it_is_added_anew(three: Cluster) -> None:
+def test_node_that_lost_its_disk_does_not_count_toward_the_quorum_until_added_again(three: Cluster) -> None:
     leader = three.leader()
     lost, other = (name for name in PEERS if name != leader)
     three.kill(lost)
@@ -159,7 +159,7 @@ def test_a_lost_disk_counts_for_nothing_under_its_old_id_until_it_is_added_anew(
     three.start(lost, bootstrap=True)
     with Client(three.server.url, group="g") as client:
         three.kill(other)
-        # Two of three processes run, but only one of them has what the group acknowledged.
+        # Two of three processes run, but only one of them has the acknowledged writes.
         with pytest.raises((OutcomeUnknown, NotLeader, Unavailable)):
             client.propose({"op": "put", "key": "a", "value": "lost"}, timeout=3)
         three.start(other)
@@ -175,7 +175,7 @@ def test_a_lost_disk_counts_for_nothing_under_its_old_id_until_it_is_added_anew(
     assert three.read("a") == "after"
 
 
-def test_a_leader_that_is_told_to_stop_hands_over_first(three: Cluster) -> None:
+def test_no_write_fails_when_the_leader_shuts_down_on_sigterm(three: Cluster) -> None:
     load = Load(three)
     wait_until(lambda: len(load.written) > 20, "writes go on")
     leader = three.leader()
@@ -188,7 +188,7 @@ def test_a_leader_that_is_told_to_stop_hands_over_first(three: Cluster) -> None:
     assert three.status()["leader"] not in (None, leader)
 
 
-def test_what_cannot_be_is_one_line(three: Cluster) -> None:
+def test_invalid_membership_changes_are_rejected_with_a_one_line_error(three: Cluster) -> None:
     refused(three.run("members remove", "n9"), 2, "n9", "not a member")
     refused(three.run("members promote", "n9"), 2, "n9", "not a learner")
     refused(three.run("members transfer", "n9"), 2, "n9", "not a voter")
@@ -213,14 +213,14 @@ def test_what_cannot_be_is_one_line(three: Cluster) -> None:
     }
 
 
-def test_a_replacement_by_the_client_is_made_once_however_often_it_is_asked_for(three: Cluster) -> None:
+def test_change_members_replace_is_idempotent(three: Cluster) -> None:
     three.start("n4", join=True)
     with Client(three.server.url, group="g") as client:
         for _ in range(2):
             assert client.change_members("replace", "n1", "n4", timeout=30)["voters"] == ["n2", "n3", "n4"]
 
 
-def test_one_directory_goes_on_after_a_quorum_is_lost_for_good(three: Cluster) -> None:
+def test_members_recover_restarts_the_cluster_from_one_node_after_permanent_quorum_loss(three: Cluster) -> None:
     with three.client() as client:
         query = {"op": "get", "key": "a"}
         wait_until(lambda: client.read(query, at="n1", consistency="stale") == "before", "n1 has what was written")
@@ -239,7 +239,7 @@ def test_one_directory_goes_on_after_a_quorum_is_lost_for_good(three: Cluster) -
     three.propose({"op": "put", "key": "b", "value": "after"})
 
 
-def test_an_empty_directory_holds_nothing_to_recover(tmp_path: Path) -> None:
+def test_members_recover_rejects_an_empty_data_directory(tmp_path: Path) -> None:
     told = invoke("members", "recover", "--id", "n1", "--data-dir", str(tmp_path), "--unsafe")
     assert told.returncode == 2
     assert told.stderr.splitlines()[-1].startswith(f"Error: there is nothing to recover in {tmp_path}")

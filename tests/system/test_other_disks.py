@@ -1,4 +1,4 @@
-"""Each bundled state machine works where other hosts keep their files: behind links, and on disks without limits."""
+"""Each bundled state machine works behind symlinks, and on file systems that report no size or inode limit."""
 
 import errno
 import os
@@ -57,7 +57,7 @@ def count_in_objects(client):
     return count
 
 
-# Each writes once, and returns how often it has.
+# Each function writes once, and returns the number of writes so far.
 COUNTERS = {
     "sqlite": count_in_sql,
     KEYED: count_in_objects,
@@ -68,7 +68,7 @@ COUNTERS = {
 
 
 def behind_links(root, monkeypatch):
-    """A relative link leads to the root, in which each folder is an absolute link."""
+    """Return a relative symlink to a directory in which each folder is an absolute symlink."""
     (root / "real").mkdir()
     (root / "link").symlink_to("real")
     for name in ("n1", "archive", "backups", "tmp", "past"):
@@ -81,7 +81,7 @@ def behind_links(root, monkeypatch):
 
 
 def without_limits(root, monkeypatch):
-    """No size, as ramfs and many FUSE file systems report it, and the inodes of CephFS."""
+    """Make statvfs report no size, as ramfs and many FUSE file systems do, and the inode counts of CephFS."""
     monkeypatch.setattr(os, "statvfs", lambda path: os.statvfs_result((4096, 4096, 0, 0, 0, 28_000, -1, -1, 0, 255)))
     (root / "backups").mkdir()
     return root
@@ -93,12 +93,15 @@ def damage(directory):
         before = file.stat()
         with file.open("r+b") as opened:
             opened.write(b"\xff" * min(8192, before.st_size))
-        os.utime(file, ns=(before.st_atime_ns, before.st_mtime_ns))  # Otherwise it is another writer, and no bad disk.
+        # Restore the timestamps, or the node would blame another writer instead of a bad disk.
+        os.utime(file, ns=(before.st_atime_ns, before.st_mtime_ns))
 
 
 @pytest.mark.parametrize("place", [behind_links, without_limits])
 @pytest.mark.parametrize("machine", COUNTERS, ids=lambda name: name.rpartition(":")[2])
-def test_data_outlasts_a_kill_a_repair_and_a_restore(tmp_path, monkeypatch, machine, place):
+def test_data_survives_kill_repair_and_restore_behind_symlinks_and_on_sizeless_disks(
+    tmp_path, monkeypatch, machine, place
+):
     root = place(tmp_path, monkeypatch)
     count = COUNTERS[machine]
     backup = root / "backups" / "a.backup"
@@ -131,7 +134,7 @@ def test_data_outlasts_a_kill_a_repair_and_a_restore(tmp_path, monkeypatch, mach
 
 @pytest.mark.root
 @pytest.mark.parametrize("planted", ["n1", "n1/machines", "n1/machines/group-a"])
-def test_root_runs_no_sql_behind_a_link_of_another_user(tmp_path, planted):
+def test_root_refuses_to_open_sqlite_data_behind_another_users_symlink(tmp_path, planted):
     with Deployment(tmp_path, {"a": "sqlite"}, peers=["n1"]) as site:
         count_in_sql(site.start("n1").client())
         site.stop()
@@ -142,7 +145,7 @@ def test_root_runs_no_sql_behind_a_link_of_another_user(tmp_path, planted):
             site.start("n1")
 
 
-def test_a_disk_without_a_size_gets_no_figure_and_no_warning(tmp_path, monkeypatch):
+def test_disk_full_error_and_doctor_give_no_free_space_for_a_disk_that_reports_no_size(tmp_path, monkeypatch):
     without_limits(tmp_path, monkeypatch)
     with pytest.raises(DiskFull, match="needed for a test: nothing"), room(str(tmp_path), 1, "a test"):
         raise OSError(errno.ENOSPC, "full")
@@ -151,7 +154,7 @@ def test_a_disk_without_a_size_gets_no_figure_and_no_warning(tmp_path, monkeypat
 
 @pytest.fixture(params=[0, 50], ids=["no free block", "only root's reserve"])
 def completely_full(request, monkeypatch):
-    """A disk that has a size, and no block for this user."""
+    """A disk that reports a size, but has no free block for this user."""
     found = os.statvfs_result((4096, 4096, 1000, request.param, 0, 1000, 500, 500, 0, 255))
     monkeypatch.setattr(os, "statvfs", lambda path: found)
 
@@ -166,10 +169,10 @@ def free_for_the_journal(path):
 
 
 @pytest.mark.parametrize("free", [free_bytes, free_for_the_journal])
-def test_a_completely_full_disk_is_not_unlimited(tmp_path, completely_full, free):
+def test_free_space_of_a_completely_full_disk_is_zero_instead_of_unlimited(tmp_path, completely_full, free):
     assert free(tmp_path) == 0
 
 
 @pytest.mark.parametrize("free", [free_bytes, free_for_the_journal])
-def test_a_disk_without_a_size_is_unlimited(tmp_path, monkeypatch, free):
+def test_free_space_is_unlimited_on_a_disk_that_reports_no_size(tmp_path, monkeypatch, free):
     assert free(without_limits(tmp_path, monkeypatch)) == UNLIMITED

@@ -68,13 +68,13 @@ def piped(*command, stream="stdout", **environment):
 
 
 @pytest.mark.parametrize(("options", "end"), [((), "Ctrl-C to stop"), (("--json",), "}\n")])
-def test_dev_shows_its_summary_while_it_runs(options, end):
+def test_dev_flushes_its_summary_to_a_pipe_while_running(options, end):
     with piped(*COMMAND, "--nodes", "1", *options) as expect:
         assert "redis://127.0.0.1:" in expect(end)
 
 
 @pytest.mark.parametrize("options", [(), ("--json",)])
-def test_a_watch_shows_each_event_before_the_next(redis, options):
+def test_kv_watch_flushes_each_event_to_a_pipe(redis, options):
     key = "watched" + "".join(options)
     with piped(*program(), "kv", "watch", key, "--revision", "1", *options, *redis) as expect:
         for value in ("first", "second"):
@@ -83,19 +83,19 @@ def test_a_watch_shows_each_event_before_the_next(redis, options):
 
 
 @pytest.mark.parametrize(("options", "end"), [((), "traffic: "), (("--json",), "}\n")])
-def test_a_watched_status_arrives_before_its_next_refresh(redis, options, end):
+def test_status_watch_flushes_to_a_pipe_before_its_next_refresh(redis, options, end):
     with piped(sys.executable, "-c", HOURLY_STATUS, "status", "--watch", *options, *redis) as expect:
         expect(end)
 
 
-def test_the_program_of_a_lock_is_heard_while_it_runs(redis):
+def test_lock_run_passes_its_programs_output_to_a_pipe_while_running(redis):
     holder = "sh", "-c", "echo held; exec sleep 600"
     with piped(*program(), "lock", "run", "report", "--group", "primitives", *redis, "--", *holder) as expect:
         expect("held\n")
 
 
 @pytest.mark.parametrize(("stream", "line"), [("stdout", "default is now led by n1\n"), ("stderr", "leads in term 1")])
-def test_a_node_shows_its_log_and_the_prints_of_the_manuals_hook_while_it_runs(tmp_path, stream, line):
+def test_node_flushes_its_log_and_a_hooks_prints_to_a_pipe_while_running(tmp_path, stream, line):
     page = (DOCS / "plugins" / "hooks.md").read_text()
     hook = re.search(r"@hookimpl\ndef raftplug_leader_changed[^`]*", page)[0]
     path = installed(tmp_path, "chatty", f"from raftplug import hookimpl\n{hook}")
@@ -104,14 +104,14 @@ def test_a_node_shows_its_log_and_the_prints_of_the_manuals_hook_while_it_runs(t
         expect(line)
 
 
-def test_the_demo_tells_its_story_while_it_runs():
+def test_demo_flushes_its_progress_to_a_pipe_while_running():
     with piped(*program(), "demo", "--seconds", "600") as expect:
         expect(" s  ")
 
 
 @pytest.mark.parametrize("words", ["kv get 東京", "kv dump -", "backup -", "status --json"])
 @pytest.mark.skipif(not os.path.exists("/dev/full"), reason="needs /dev/full")
-def test_a_buffered_result_that_cannot_be_written_is_an_error(redis, words):
+def test_command_fails_if_its_buffered_output_cannot_be_written(redis, words):
     with open("/dev/full", "wb") as full:
         done = subprocess.run([*program(), *words.split(), *redis], stdout=full, stderr=subprocess.PIPE, text=True)
     assert done.returncode == 1 and "no space left" in done.stderr.lower() and "Traceback" not in done.stderr
@@ -127,11 +127,11 @@ def test_a_buffered_result_that_cannot_be_written_is_an_error(redis, words):
     ],
     ids=lambda words: " ".join(words[:2]),
 )
-def test_characters_that_the_locale_lacks_are_escaped(redis, words):
+def test_commands_escape_characters_that_the_output_encoding_lacks(redis, words):
     done = subprocess.run([*program(), *words, *redis], env=os.environ | LATIN_1, capture_output=True)
     assert done.returncode == 0 and rb"\u6771\u4eac" in done.stdout, done.stderr
 
 
-def test_a_dump_does_not_depend_on_the_locale(redis):
+def test_sql_dump_is_utf_8_regardless_of_the_output_encoding(redis):
     command = [*program(), "sql", "dump", "-", "--group", "sqlite", *redis]
     assert KEY.encode() in subprocess.check_output(command, env=os.environ | LATIN_1)

@@ -29,7 +29,9 @@ def new(name: str, kind: str) -> tuple[int, str]:
 
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.every_commit
-def test_a_new_plugin_passes_its_own_test(kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_plugins_new_generates_a_plugin_whose_tests_pass(
+    kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.chdir(tmp_path)
     assert new("raftplug-new-one", kind)[0] == 0
     command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", "raftplug-new-one"]
@@ -37,7 +39,9 @@ def test_a_new_plugin_passes_its_own_test(kind: str, tmp_path: Path, monkeypatch
     assert done.returncode == 0, done.stdout
 
 
-def test_nothing_is_overwritten_and_a_wrong_name_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_plugins_new_rejects_an_existing_directory_and_a_name_without_the_prefix(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.chdir(tmp_path)
     (tmp_path / "raftplug-here").mkdir()
     for name, text in [("raftplug-here", "exists already"), ("my-counter", "must start with 'raftplug-'")]:
@@ -77,7 +81,7 @@ def raftplug_state_machines():
 """
 
 
-def test_a_check_names_what_is_wrong_and_has_an_exit_code(tmp_path: Path) -> None:
+def test_plugins_check_lists_the_failed_checks_and_exits_with_1(tmp_path: Path) -> None:
     path = installed(tmp_path, "wrong", WRONG)
     done = raftplug("plugins", "check", "wrong-machine", "--json", PYTHONPATH=path, PYTHONWARNINGS="ignore")
     assert done.returncode == 1, done.stderr
@@ -175,7 +179,7 @@ def test_check_runs_a_service_with_the_state_machine_of_its_entry_point(argument
     assert (result.exit_code, used) == (0, expected)
 
 
-def test_a_check_of_an_unknown_plugin_says_which_there_are() -> None:
+def test_check_of_an_unknown_plugin_lists_the_installed_plugins() -> None:
     result = CliRunner().invoke(main, ["plugins", "check", "no-such-plugin"])
     assert result.exit_code == 2
     assert "there is no plugin 'no-such-plugin': installed: raftplug" in result.output

@@ -80,7 +80,7 @@ class Releases(NodeProcesses):
     ],
     ids=["zone", "nanoseconds", "fractional ttl"],
 )
-def test_a_group_that_0_9_2_stopped_resumes_after_the_upgrade(machine, good, bad, kind, tmp_path):
+def test_group_stopped_by_a_poison_entry_on_0_9_2_resumes_after_the_upgrade(machine, good, bad, kind, tmp_path):
     with Releases(machine, tmp_path) as cluster:
         cluster.run("old", *PEERS)
         cluster.client.propose(good, timeout=TIMEOUT_S)
@@ -91,7 +91,7 @@ def test_a_group_that_0_9_2_stopped_resumes_after_the_upgrade(machine, good, bad
         cluster.check_agreement()
 
 
-def test_an_unknown_zone_has_the_result_that_0_9_2_gives_without_tzdata(tmp_path):
+def test_unknown_time_zone_fails_with_the_same_error_as_on_0_9_2_without_tzdata(tmp_path):
     with Releases(PROFILE, tmp_path) as cluster:
         cluster.run("old without tzdata", "n1")
         cluster.run("new", "n2", "n3")
@@ -106,7 +106,7 @@ def test_an_unknown_zone_has_the_result_that_0_9_2_gives_without_tzdata(tmp_path
         cluster.check_agreement()
 
 
-def test_a_node_of_0_9_2_stops_at_a_bad_time_and_catches_up_after_its_upgrade(tmp_path):
+def test_node_on_0_9_2_stops_at_an_unknown_time_zone_and_catches_up_after_its_upgrade(tmp_path):
     with Releases(PROFILE, tmp_path) as cluster:
         cluster.run("old", "n1")
         cluster.run("new", "n2", "n3")
@@ -119,7 +119,7 @@ def test_a_node_of_0_9_2_stops_at_a_bad_time_and_catches_up_after_its_upgrade(tm
         cluster.check_agreement()
 
 
-def test_an_entry_that_0_9_2_skipped_stays_skipped_after_a_restart_a_lag_and_a_restore(tmp_path):
+def test_entry_skipped_on_0_9_2_stays_skipped_after_upgrade_catch_up_and_restore(tmp_path):
     archive, backup = str(tmp_path / "archive"), str(tmp_path / "backup")
     with Releases(PROFILE, tmp_path) as cluster:
         cluster.run("old", *PEERS, RAFTPLUG_ARCHIVE_DIR=archive)

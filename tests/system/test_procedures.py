@@ -241,7 +241,7 @@ def test_the_cluster_key_can_be_rotated_without_a_restart(site):
     assert site.color(key=NEXT_KEY) == "new"
 
 
-def test_a_group_can_be_added_and_removed(site):
+def test_group_can_be_added_and_removed_as_documented(site):
     text = section("groups.md", "Adding and removing groups")
     before = site.file.read_text()
     for configuration in (before + inline(text, "flags = "), before):

@@ -1,4 +1,4 @@
-"""The manual's restore drill, beside a cluster under load: as it is written, and with each option forgotten."""
+"""Runs the manual's restore drill alongside a cluster under load: as written, and with each variable omitted."""
 
 import contextlib
 import itertools
@@ -17,13 +17,13 @@ pytestmark = [pytest.mark.process, pytest.mark.slow]
 
 RECIPE = section("backup.md", "Restore drill").split("```sh\n")[1].split("```")[0]
 OPTIONS = re.findall(r"(RAFTPLUG_\w+)=", RECIPE)
-# Otherwise a command that fails at once would stop the node before that has met production.
+# Without this wait, a command that fails immediately would stop the drill's node before it could contact production.
 UNTIL_JUDGED = "    while kill -0 $! && ! grep -qs ': node of ' drill.log; do sleep 0.1; done\n"
 
 
 @pytest.fixture(scope="module")
 def production(request, tmp_path_factory):
-    """Three nodes on the manual's configuration file, with its cluster's name or with none."""
+    """Three nodes that use the manual's configuration file, with or without its cluster name."""
     with Production(tmp_path_factory.mktemp("production")) as production:
         if not request.param:
             production.file.write_text(production.file.read_text().replace('cluster = "prod"', ""))
@@ -35,7 +35,7 @@ def production(request, tmp_path_factory):
 
 @contextlib.contextmanager
 def load(production):
-    """Write a counter, and read it back through the old client, a new one and a mirror.  Yields what went wrong."""
+    """Write a counter, and read it back through the old client, a new client and a mirror.  Yields a list of errors."""
     faults, is_over, kv = [], threading.Event(), production.kv
 
     def run():
@@ -68,7 +68,7 @@ def load(production):
     indirect=["production"],
     scope="module",
 )
-def test_the_drill_does_production_no_harm(production, tmp_path, forgotten):
+def test_restore_drill_does_not_affect_production_even_if_a_variable_is_omitted(production, tmp_path, forgotten):
     script = re.sub(rf"\b{forgotten}=\S+", "FORGOTTEN=1", RECIPE)
     script, found = re.subn(r"(?m)^ *trap .*\n", lambda line: line[0] + UNTIL_JUDGED, script)
     assert found == 1

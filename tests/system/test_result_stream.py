@@ -57,7 +57,7 @@ def raftplug_commands():
     say("hook")
     return [own]
 """
-WAYS = 7
+WAYS = 7  # The number of ways in which the plugin's `say` prints a word.
 
 
 @pytest.fixture
@@ -79,19 +79,19 @@ def run(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("wrap", ["early", "Wrapper()", "io.TextIOWrapper(early.detach())", "open(1, 'w')"])
-def test_what_a_plugin_prints_goes_to_stderr(run, wrap):
+def test_output_printed_by_a_plugin_is_redirected_to_stderr(run, wrap):
     done = run("plugins", "--json", WRAP=wrap)
     assert "noisy" in [each["name"] for each in json.loads(done.stdout)["plugins"]]
     assert [done.stderr.count(word) for word in (b"import", b"hook", b"exit")] == [WAYS] * 3
 
 
-def test_the_command_of_a_plugin_prints_its_result_in_any_way(run):
+def test_plugin_command_can_write_its_result_to_stdout_by_any_method(run):
     assert run("own").stdout.split() == [b"result"] * WAYS
 
 
 @pytest.mark.slow
 @pytest.mark.server
-def test_a_streamed_backup_and_a_value_stay_whole(run, tmp_path):
+def test_plugin_output_does_not_corrupt_a_streamed_backup_or_a_kv_value(run, tmp_path):
     with dev("--nodes", 1) as cluster:
         run("kv", "put", "a", "b", "--redis", cluster.redis)
         assert run("kv", "get", "a", "--redis", cluster.redis).stdout == b"b\n"
@@ -100,14 +100,14 @@ def test_a_streamed_backup_and_a_value_stay_whole(run, tmp_path):
 
 
 @pytest.mark.slow
-def test_a_node_leaves_standard_output_to_its_plugins(run):
+def test_node_command_does_not_redirect_the_stdout_of_plugins(run):
     words = ["--id", "n1", "--peers", "n1", "--url", "memory://c", "--data-dir", "n1", "--machine", "absent"]
     assert run("node", *words, code=2).stdout.count(b"import") == WAYS
 
 
 @pytest.mark.slow
 @pytest.mark.server
-def test_dumps_stay_whole_and_the_program_of_a_lock_keeps_its_output(run):
+def test_plugin_output_does_not_mix_with_dumps_or_the_stdout_of_lock_run(run):
     tests = {"PYTHONPATH": str(Path(__file__).parents[1])}
     with dev("--nodes", 1, "--machine", "support.carts:Cart", env=tests) as cluster:
         for words in ("kv dump -", "sql dump - --group sqlite", "objects export - --group cart"):

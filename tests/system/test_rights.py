@@ -1,4 +1,7 @@
-"""Programs and commands with client keys, on three nodes over a Redis and over TCP."""
+"""The read, write and backup rights of client keys, in the API and in commands, on three nodes over Redis and TCP.
+
+A grant such as "web+kv=read" describes a client key named "web" with the right "read" in the group "kv".
+"""
 
 import contextlib
 import itertools
@@ -78,7 +81,7 @@ class Tally(raftplug.Replicated):
 
 
 CLASSES = {"bare": Bare, "tally": Tally, "objects": lambda: raftplug.keyed(Tally)}
-MACHINES = {"default": "kv", "empty": "kv"}  # Other groups are named after theirs.
+MACHINES = {"default": "kv", "empty": "kv"}  # Other groups are named after their state machine.
 
 
 class Site:
@@ -124,13 +127,13 @@ def site(request, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-def test_the_python_core_gives_the_same_rights():
+def test_rights_tests_also_pass_on_the_python_core():
     words = [sys.executable, "-m", "pytest", "-q", "-m", "", "-k", "not python_core", __file__]
     done = subprocess.run(words, env={**os.environ, "RAFTPLUG_CORE": "python"}, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout
 
 
-def test_each_request_needs_its_right(site):
+def test_each_request_is_denied_unless_the_client_key_has_the_required_right(site):
     site.start("kv", "queue")
     query, flags = raftplug.codec.encode({"op": "status"}), [*itertools.product([False, True], repeat=2)]
     changes = [admin.Change(action, ("n3",), *each) for action in admin.Action for each in flags]
@@ -216,7 +219,7 @@ def test_each_command_works_with_its_right_and_is_refused_without(site, tmp_path
 
 @pytest.mark.slow
 @pytest.mark.parametrize("other", ["default", "kv"])
-def test_status_finds_the_keys_group_and_a_backup_names_its_own_right(site, tmp_path, other):
+def test_status_picks_the_client_keys_group_and_backup_names_the_missing_right(site, tmp_path, other):
     site.start(other, "queue")
     done = site.run("web+queue=read", "status", "--json")
     assert json.loads(done.stdout)["group"] == "queue"
@@ -228,7 +231,7 @@ def test_status_finds_the_keys_group_and_a_backup_names_its_own_right(site, tmp_
 
 
 @pytest.mark.slow
-def test_a_redis_user_can_be_confined_to_the_inboxes_of_its_key(start_server, tmp_path):
+def test_redis_acl_can_confine_a_user_to_the_inboxes_of_its_client_key(start_server, tmp_path):
     url, prefix = start_server().url, cluster_keys(client_key("web+kv=write"))[0].id_prefix
     commands = "xadd xread xinfo|stream xtrim expire ping select xreadgroup xgroup|create xgroup|destroy xinfo|groups"
     rules = [f"~raftplug:{{{prefix}*}}:inbox", *(f"+{each}" for each in commands.split())]
@@ -248,7 +251,7 @@ def test_a_redis_user_can_be_confined_to_the_inboxes_of_its_key(start_server, tm
                 user.execute_command(*line.split())
 
 
-FIELDS = {  # Of the queries that need some, and are not among their machine's examples.
+FIELDS = {  # Required fields of the queries that are not among their state machine's examples.
     ("primitives", "page"): {"query": {"op": "names"}, "after": None},
     ("queue", "job"): {"id": 1},
     ("queue", "tube"): {"tube": "a"},
@@ -261,7 +264,7 @@ FIELDS = {  # Of the queries that need some, and are not among their machine's e
 
 
 @pytest.mark.parametrize("group", ["kv", "primitives", "queue"])
-def test_no_query_of_a_reader_changes_a_bundled_machine(tmp_path, group):
+def test_queries_with_a_read_only_key_never_change_a_bundled_state_machine(tmp_path, group):
     names = {"kv": KV_QUERIES, "primitives": PRIMITIVES_QUERIES._operations, "queue": QUEUE_QUERIES._operations}[group]
     chance, answered = random.Random(1), set()
     with Deployment(tmp_path, {"a": group}, peers=["n1"], key=CLUSTER_KEY) as deployment:
@@ -286,7 +289,7 @@ def test_no_query_of_a_reader_changes_a_bundled_machine(tmp_path, group):
     assert answered == {*names}
 
 
-def test_a_reader_reads_dicts_and_classes_and_changes_nothing(site):
+def test_read_only_key_can_read_dicts_and_replicated_classes_but_not_change_them(site):
     site.start("kv", "primitives", "queue", *CLASSES)
     reader, writer = (
         {group: site.client(f"web+*={right}", group) for group in ("kv", *CLASSES)} for right in ("read", "write")
@@ -320,7 +323,7 @@ def test_a_reader_reads_dicts_and_classes_and_changes_nothing(site):
     assert [*(each.total() for each in tallies), writer["bare"].read(["total"])] == [5, 5, 0]
 
 
-def test_an_sql_reader_has_transactions_and_sees_nothing_uncommitted(site, tmp_path):
+def test_read_only_sql_key_can_use_transactions_but_sees_no_uncommitted_data(site, tmp_path):
     def connect(right, **options):
         db = raftplug_sqlite.connect(site.url, group="sqlite", key=client_key(f"web+*={right}"), **options)
         return site.stack.enter_context(contextlib.closing(db))
@@ -356,8 +359,8 @@ def test_an_sql_reader_has_transactions_and_sees_nothing_uncommitted(site, tmp_p
 
 
 @pytest.mark.parametrize("level", ["", "SNAPSHOT", "SERIALIZABLE", "READ COMMITTED"])
-def test_an_sql_reader_keeps_its_snapshot_until_its_transaction_ends(tmp_path, level):
-    """On a virtual clock, since a retry or a change of the node leaves a view behind until its lease ends."""
+def test_read_only_sql_connection_keeps_its_snapshot_until_its_transaction_ends(tmp_path, level):
+    """Uses a virtual clock, since a retry or a switch to another node leaves a view behind until its lease expires."""
 
     def connect(right, **options):
         key = client_key(f"web+a={right}")
@@ -377,7 +380,7 @@ def test_an_sql_reader_keeps_its_snapshot_until_its_transaction_ends(tmp_path, l
 
 @pytest.mark.parametrize("first", ["", "BEGIN", "SELECT x FROM t"])
 @pytest.mark.parametrize("level", [None, "DEFERRED", "SNAPSHOT", "SERIALIZABLE", "READ COMMITTED"])
-def test_an_sql_reader_can_select_inside_savepoints_also_after_a_refused_write(tmp_path, level, first):
+def test_read_only_sql_connection_can_select_in_savepoints_even_after_a_denied_write(tmp_path, level, first):
     def connect(right, **options):
         key = client_key(f"web+a={right}")
         return contextlib.closing(raftplug_sqlite.connect(deployment.url, group="a", key=key, **options))
@@ -443,7 +446,7 @@ def test_django_sqlalchemy_and_celery_work_within_their_rights_and_name_a_missin
 
 
 @pytest.mark.slow
-def test_a_celery_worker_whose_key_is_revoked_ends_and_says_why(site):
+def test_celery_worker_exits_with_an_explanation_when_its_client_key_is_revoked(site):
     site.start("queue")
     with ThreadPoolExecutor() as pool:
         worker = pool.submit(site.python, "web+queue=write", WORKER)
@@ -452,7 +455,7 @@ def test_a_celery_worker_whose_key_is_revoked_ends_and_says_why(site):
     assert worker.result().returncode and "'web' is revoked" in worker.result().stderr
 
 
-def test_the_doctor_names_a_client_key_of_another_cluster_key(site):
+def test_doctor_reports_a_client_key_derived_from_another_cluster_key(site):
     site.start("kv")
     foreign = client_key("web+kv=read", "encrypt:" + "f0" * 32)
     done = invoke("doctor", "--json", RAFTPLUG_REDIS=site.url, RAFTPLUG_CLUSTER_KEY=foreign)
@@ -460,7 +463,7 @@ def test_the_doctor_names_a_client_key_of_another_cluster_key(site):
     assert done.returncode and why in done.stdout
 
 
-def test_a_revocation_does_not_replace_the_error_of_a_locked_block(site):
+def test_key_revocation_does_not_mask_an_exception_raised_inside_a_lock_block(site):
     def work():
         site.reload(CLUSTER_KEY, "revoke:web")
         raise KeyError
@@ -470,7 +473,7 @@ def test_a_revocation_does_not_replace_the_error_of_a_locked_block(site):
         work()
 
 
-def test_a_revocation_and_a_rotation_reach_running_clients(site, caplog):
+def test_key_revocation_and_rotation_take_effect_for_running_clients(site, caplog):
     def lacking():
         return [row["id"] for row in app.status()["nodes"] if "revocation_missing" in str(row)]
 
@@ -505,7 +508,7 @@ def test_a_revocation_and_a_rotation_reach_running_clients(site, caplog):
     assert KV(clients[0]).put(b"a", b"5") == revision + 1
 
 
-def test_a_write_whose_retry_meets_a_revocation_is_not_called_unexecuted(tmp_path):
+def test_write_raises_outcome_unknown_if_its_key_is_revoked_before_the_retry(tmp_path):
     with Deployment(tmp_path, peers=["n1"], key=CLUSTER_KEY) as deployment:
         node = deployment.start("n1").nodes["n1"]
         with Client(deployment.url, "a", key=client_key("web+a=write")) as client:
@@ -521,7 +524,7 @@ def test_a_write_whose_retry_meets_a_revocation_is_not_called_unexecuted(tmp_pat
         assert node.read(None) == [1, 2]
 
 
-def test_a_replayed_frame_is_dropped_and_an_idle_readers_view_is_renewed(tmp_path):
+def test_idle_sql_view_lease_is_renewed_but_not_by_a_replayed_frame(tmp_path):
     with Deployment(tmp_path, {"a": "sqlite"}, peers=["n1"], key=CLUSTER_KEY) as deployment:
         node, frames = deployment.start("n1").nodes["n1"], []
         views = node.read(lambda machine: machine._readers.views)

@@ -6,7 +6,7 @@ from raftplug import Client, Node
 from support.processes import invoke
 
 
-def test_the_version_of_sqlite_is_readable(tmp_path):
+def test_status_details_shows_the_sqlite_version_in_readable_form(tmp_path):
     sqlite = pytest.importorskip("raftplug_sqlite.dbapi")
     url = f"memory://{tmp_path.name}"
     with Node("n1", peers=["n1"], url=url, data_dir=tmp_path, machine="sqlite", bootstrap=True), Client(url) as client:

@@ -158,7 +158,7 @@ def run(cluster, temporary, *words, stdin=None):
     return subprocess.run(command, input=stdin, capture_output=True, env=os.environ | variables, timeout=TIMEOUT)
 
 
-def test_sql_dumps_and_loads_name_the_temporary_directory(tmp_path, temporary):
+def test_sql_dump_and_load_errors_name_a_full_or_missing_temporary_directory(tmp_path, temporary):
     (port,) = free_ports(1)
     with NodeProcesses("sqlite", [], directory=tmp_path) as cluster:
         start_alone(cluster, temporary, "--serve", f"rqlite://127.0.0.1:{port}")
@@ -184,7 +184,7 @@ def test_sql_dumps_and_loads_name_the_temporary_directory(tmp_path, temporary):
                 assert str(temporary[0]) in response.read().decode(), route
 
 
-def test_kv_dumps_loads_and_grpc_snapshots_name_the_temporary_directory(tmp_path, temporary):
+def test_kv_dump_load_and_grpc_snapshot_errors_name_a_full_or_missing_temporary_directory(tmp_path, temporary):
     (port,) = free_ports(1)
     with NodeProcesses("kv", [], directory=tmp_path) as cluster:
         start_alone(cluster, temporary, "--serve", f"etcd://127.0.0.1:{port}")
@@ -199,7 +199,7 @@ def test_kv_dumps_loads_and_grpc_snapshots_name_the_temporary_directory(tmp_path
             assert str(temporary[0]) in raised.value.details()
 
 
-def test_a_backup_file_opens_without_a_temporary_directory(tmp_path):
+def test_objects_export_reads_a_backup_without_a_temporary_directory(tmp_path):
     temporary = tmp_path / "missing", {}
     with NodeProcesses(MACHINES["objects"], [], directory=tmp_path) as cluster:
         start_alone(cluster, temporary)
@@ -239,7 +239,7 @@ print(store.file.vacuum.obstacle)
 """
 
 
-def test_a_store_needs_the_temporary_directory_only_for_an_erasure_which_names_it(tmp_path, temporary):
+def test_object_store_needs_the_temporary_directory_only_for_erasure_and_names_it(tmp_path, temporary):
     path, mounts = temporary
     data = tmp_path / "data"
     command = confined(data, **mounts, command=[sys.executable, "-c", USE_STORE, data])

@@ -1,4 +1,4 @@
-"""What the commands show in a terminal of 80 columns: whole values, and no control character of a user."""
+"""Command output in an 80-column terminal: values are not truncated, and control characters in data are escaped."""
 
 import contextlib
 import os
@@ -67,7 +67,7 @@ def screen_of(received):
 
 
 def assert_fits(received):
-    """The terminal neither has to break a line, nor shows a shortened cell."""
+    """Assert that no line wraps in the terminal, and that no cell is truncated."""
     assert received.strip() and not re.search(r"\w…", received)
     assert screen_of(received) == received.rstrip().splitlines()
 
@@ -116,7 +116,7 @@ def dev():
 
 
 @pytest.mark.slow
-def test_tables_fit_and_keep_their_values(dev, rich, tmp_path):
+def test_command_tables_fit_80_columns_without_truncating_values(dev, rich, tmp_path):
     assert VALUE in run("kv range service/") and KEY in run("kv range service/")
     invoke("backup", str(tmp_path / "backup"))
     for line in (
@@ -161,19 +161,19 @@ def test_control_characters_are_shown_as_escapes(dev, line):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("line", ["kv dump -", "kv watch hostile --revision 1 --count 1", "sql --group sqlite dump"])
-def test_streams_send_no_control_character(dev, line):
+def test_dump_and_watch_send_no_control_characters_to_a_terminal(dev, line):
     received = run(line).replace("\r\n", "")
     assert "[bold]a" in received and received.isprintable()
 
 
 @pytest.mark.slow
-def test_a_pipe_gets_the_exact_bytes(dev):
+def test_kv_get_and_raw_queue_peek_write_unescaped_values_to_a_pipe(dev):
     assert invoke("kv", "get", "hostile").stdout == HOSTILE + "\n"
     assert invoke("queue", "peek", "--group", "queue", "--raw").stdout == HOSTILE
 
 
 @pytest.mark.slow
-def test_status_is_short_until_a_node_fails(dev):
+def test_status_prints_six_lines_when_healthy_and_explains_a_down_node(dev):
     """The last test that uses `dev`: it kills a node."""
     assert all(len(line) <= WIDTH for line in dev.splitlines() if not line.startswith("data"))
     wait_until(lambda: len(screen_of(run("status"))) == 6, "a headline, three nodes and one line for the groups")
@@ -183,7 +183,7 @@ def test_status_is_short_until_a_node_fails(dev):
     assert "n1: down: no response to this client or to n2, n3." in screen_of(received)
 
 
-def test_the_demo_fits(rich, monkeypatch):
+def test_demo_screen_fits_80_columns_without_truncating_or_breaking_words(rich, monkeypatch):
     monkeypatch.setattr("raftplug.cli.demo.screen._INTERVAL_S", {True: 0, False: 0})
     node = {"id": "n1", "role": "pre-candidate", "term": 2, "commit": 1_234_567, "applied": 1_234_567, "lag": 0}
 
@@ -211,7 +211,7 @@ def test_the_demo_runs_in_a_narrow_terminal_without_unicode(monkeypatch, encodin
     assert "n1" in received_from(play, encoding)
 
 
-def test_no_list_of_commands_cuts_a_description():
+def test_help_does_not_truncate_any_command_description():
     groups = [main]
     for group in groups:
         context = click.Context(group, terminal_width=WIDTH - 2)
@@ -226,7 +226,7 @@ CELLS = st.lists(st.text("ab-/é語", min_size=1, max_size=30), max_size=5).map(
 @pytest.mark.slow
 @settings(derandomize=True, max_examples=60, deadline=None)
 @given(st.lists(st.tuples(CELLS, CELLS, CELLS), max_size=3), st.integers(10, 120), st.booleans())
-def test_no_layout_breaks_a_word_or_a_users_value(rows, width, may_wrap):
+def test_table_layout_never_splits_a_word_or_an_unwrappable_cell(rows, width, may_wrap):
     columns = [terminal.Column(name, cells, False, may_wrap) for name, *cells in zip("XYZ", *rows, strict=True)]
     lines = list(terminal.table_lines(columns, width))
     cells = [cell for row in rows for cell in row]
@@ -236,7 +236,7 @@ def test_no_layout_breaks_a_word_or_a_users_value(rows, width, may_wrap):
     assert all(terminal.width_of(line) <= width or line in words or line in cells for line in lines)
 
 
-def test_a_character_may_be_split_between_writes():
+def test_binary_stdout_decodes_a_utf_8_character_split_across_writes_to_a_terminal():
     def write():
         with binary_stdout() as stdout:
             stdout.writelines([b"\xc3", b"\xa9\xc2", b"\x9b\x9b\t\xc3"])
@@ -244,7 +244,7 @@ def test_a_character_may_be_split_between_writes():
     assert received_from(write) == "é\\u009b\\x9b\t\\xc3"
 
 
-def test_a_missing_command_names_its_package(monkeypatch):
+def test_command_of_an_uninstalled_plugin_names_the_package_to_install(monkeypatch):
     monkeypatch.setattr(plugins, "default", plugins.Plugins)
     for command, package in (("kv", "kv"), ("lock", "primitives"), ("queue", "queue"), ("sql", "sqlite")):
         refused(invoke(command), 2, f"pip install ./plugins/raftplug-{package}")
@@ -281,7 +281,7 @@ def test_doctor_shows_the_problems_of_a_plugins_transport(tmp_path):
 
 
 @pytest.mark.slow
-def test_only_node_and_doctor_mention_the_python_core_and_programs_keep_their_warning(tmp_path):
+def test_python_core_fallback_is_mentioned_by_node_doctor_and_the_library_but_not_by_read(tmp_path):
     (tmp_path / "sitecustomize.py").write_text("import sys; sys.modules['raftplug._core'] = None")
     env = {"PYTHONPATH": str(tmp_path), "RAFTPLUG_CORE": "auto"}
     url = REFUSED_URL

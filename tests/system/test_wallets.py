@@ -7,7 +7,7 @@ from support.wallets import THIS_RELEASE, Bank
 pytestmark = [pytest.mark.process, pytest.mark.server, pytest.mark.slow]
 
 
-def test_wallets_keep_their_money_through_kills_and_generated_edits(tmp_path):
+def test_wallet_balances_are_conserved_through_node_kills_and_generated_code_changes(tmp_path):
     with Bank(tmp_path, seed=1) as bank:
         bank.is_atomic = True
         bank.open(THIS_RELEASE)
