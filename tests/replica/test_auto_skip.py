@@ -154,7 +154,7 @@ def test_a_write_that_fails_on_every_replica_is_skipped_and_leaves_no_trace(erro
 
 
 @pytest.mark.parametrize("is_leader", [True, False])
-def test_a_caller_inside_a_node_gets_entry_skipped(site, is_leader):
+def test_node_propose_fails_with_entry_skipped_only_for_the_poison_write(site, is_leader):
     leader = site.leader()
     node = site.nodes[leader if is_leader else next(id for id in IDS if id != leader)]
     before, bad, after = [node.propose(item, timeout=TIMEOUT_S) for item in ("before", BAD, "after")]
@@ -251,7 +251,7 @@ def test_skips_older_than_a_thousand_entries_do_not_count(site):
 
 @pytest.mark.parametrize("is_leader", [True, False])
 @pytest.mark.parametrize("failures", [1, ALWAYS])
-def test_a_write_that_one_replica_fails_is_kept_and_tried_once_more(site, is_leader, failures):
+def test_write_that_fails_on_one_replica_is_kept_and_retried_once_there(site, is_leader, failures):
     leader = site.leader()
     weak = leader if is_leader else next(id for id in IDS if id != leader)
     site.failures = dict.fromkeys(IDS, 0) | {weak: failures}
@@ -266,7 +266,7 @@ def test_a_write_that_one_replica_fails_is_kept_and_tried_once_more(site, is_lea
 # -- never an acknowledged write ---------------------------------------------------------------------------------------
 
 
-def test_a_replica_with_an_incomplete_record_marks_nothing(site):
+def test_replica_with_an_incomplete_outcome_record_stops_instead_of_marking_the_write(site):
     author = site.acknowledge_on_the_leader_only()
     site.lose_outcomes(author)
     site.start(author)
@@ -392,7 +392,7 @@ def test_a_write_is_not_skipped_after_its_only_executor_was_replaced(site):
     assert site.states() == [["first", BAD]] * 4
 
 
-def test_only_restarting_every_member_without_auto_skip_overrides_the_guard(site):
+def test_skip_blocked_by_a_removal_proceeds_only_once_all_members_restart_without_auto_skip(site):
     author = site.acknowledge_on_the_leader_only()
     site.client().change_members("remove", author, timeout=TIMEOUT_S)
     site.check_holds_without_a_skip("removed or replaced")
@@ -451,7 +451,7 @@ def test_a_removal_that_was_committed_before_the_write_does_not_prevent_its_skip
     assert [site.write(BAD), site.write(BAD), site.write("last")] == ["EntrySkipped", "EntrySkipped", 2]
 
 
-def test_without_auto_skip_an_operators_marks_take_effect_after_a_removal(site):
+def test_without_auto_skip_existing_skip_marks_take_effect_after_a_member_is_removed(site):
     author = site.acknowledge_on_the_leader_only()
     site.until(lambda: all(map(site.held, site.nodes)))
     site.roll(settings=OFF)
@@ -459,7 +459,7 @@ def test_without_auto_skip_an_operators_marks_take_effect_after_a_removal(site):
     assert site.states() == [["first"]] * 2
 
 
-def test_a_sealed_write_is_kept_even_if_every_member_holds(tmp_path):
+def test_write_with_a_sealed_outcome_is_kept_even_if_every_member_agrees_to_skip_it(tmp_path):
     """Without a grant, the leader seals an outcome before it adds that outcome to its own record."""
     with Site(tmp_path, settings=Settings(auto_skip=1, strict_outcomes=1)) as site:
         leader = site.leader()
@@ -474,7 +474,7 @@ def test_a_sealed_write_is_kept_even_if_every_member_holds(tmp_path):
         assert site.states() == [["first", BAD]] * 3
 
 
-def test_a_hold_does_not_count_once_its_member_has_restarted_without_the_mark(site):
+def test_agreement_to_skip_does_not_count_after_its_member_restarts_without_the_skip_mark(site):
     leader = site.leader()
     forgetful, late = (id for id in IDS if id != leader)
     site.kill(late)
@@ -498,7 +498,7 @@ def ignoring(id, receive=Skips.receive):
     return lambda skips, source, body: source == id or receive(skips, source, body)
 
 
-def test_a_replica_that_cannot_write_its_mark_stops_instead_of_holding(site):
+def test_replica_stops_if_it_cannot_write_its_skip_mark_to_disk(site):
     with mock.patch.object(DirectoryOutcomeFile, "replace", side_effect=OSError(errno.ENOSPC, "No space left")):
         leader = site.leader()
         site.client().propose_async(BAD)
@@ -533,7 +533,7 @@ def chained(*errors):
     ],
     ids=repr,
 )
-def test_only_the_listed_errors_qualify_over_the_whole_chain(error, qualifies):
+def test_may_be_poison_checks_the_whole_exception_chain_for_qualifying_errors(error, qualifies):
     assert may_be_poison(error) == qualifies
 
 
