@@ -60,7 +60,7 @@ MUTANTS = (
         "SkipGuard.is_sealed",
         "seal.sums.index >= index",
         "False",
-        tests=(_TESTS + "a_sealed_write_is_kept_even_if_every_member_holds",),
+        tests=(_TESTS + "write_with_a_sealed_outcome_is_kept_even_if_every_member_agrees_to_skip_it",),
     ),
     Mutant(
         "auto_skip counts the hold of an earlier process",
@@ -68,7 +68,7 @@ MUTANTS = (
         "SkipGuard.stamp",
         "self._raft.term, self._context.node.nonce_of(id)",
         "0, 0",
-        tests=(_TESTS + "a_hold_does_not_count_once_its_member_has_restarted_without_the_mark",),
+        tests=(_TESTS + "agreement_to_skip_does_not_count_after_its_member_restarts_without_the_skip_mark",),
     ),
     Mutant(
         "auto_skip holds without a durable mark",
@@ -76,7 +76,7 @@ MUTANTS = (
         "Marker._prepare_reload",
         "if not record.rewrite():",
         "if False:",
-        tests=(_TESTS + "a_replica_that_cannot_write_its_mark_stops_instead_of_holding",),
+        tests=(_TESTS + "replica_stops_if_it_cannot_write_its_skip_mark_to_disk",),
     ),
     Mutant(
         "auto_skip reports a doubtful hold to a leader without the setting",
@@ -84,7 +84,7 @@ MUTANTS = (
         "Skips.turn",
         "doubt and now <",
         "False and now <",
-        tests=(_TESTS + "only_restarting_every_member_without_auto_skip_overrides_the_guard",),
+        tests=(_TESTS + "skip_blocked_by_a_removal_proceeds_only_once_all_members_restart_without_auto_skip",),
     ),
     Mutant(
         "auto_skip has no rate limit",

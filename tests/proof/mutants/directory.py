@@ -169,7 +169,9 @@ MUTANTS = (
         "free_bytes",
         "disk.free or disk.total",
         "disk.free",
-        tests=("tests/system/test_other_disks.py::test_a_completely_full_disk_is_not_unlimited",),
+        tests=(
+            "tests/system/test_other_disks.py::test_free_space_of_a_completely_full_disk_is_zero_instead_of_unlimited",
+        ),
     ),
     Mutant(
         "the journal takes a completely full disk for unlimited",
@@ -177,6 +179,8 @@ MUTANTS = (
         "Files.free",
         "if found.f_blocks",
         "if found.f_bavail",
-        tests=("tests/system/test_other_disks.py::test_a_completely_full_disk_is_not_unlimited",),
+        tests=(
+            "tests/system/test_other_disks.py::test_free_space_of_a_completely_full_disk_is_zero_instead_of_unlimited",
+        ),
     ),
 )
