@@ -673,6 +673,7 @@ class Commit:
         """
         if not self._is_known(value):
             name = self.types.name_of(value.__class__) or self.types.stored_name(value.__class__)
+            # Clients of every release parse " needs version N of ".
             raise UpgradePending(
                 f"this {name} can be stored once every member runs the class's new version: the call needs version "
                 f"{type(self._subject).version} of {type_name(self._subject)}"

@@ -198,6 +198,7 @@ class TickApplier:
             MachineFailed: this raftplug release does not support the protocol version.
         """
         if protocol.version > SUPPORTED:
+            # `rehearsal.replica` removes the suffix ", and start this node again".
             raise MachineFailed(
                 f"group {self._group} uses protocol version {protocol.version}, and this release is too old for it "
                 f"(version {SUPPORTED}): upgrade raftplug, and start this node again"
