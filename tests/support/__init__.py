@@ -1,1 +1,1 @@
-"""What the tests of all packages share."""
+"""Helpers, fixtures and pytest plugins that the tests of all packages share."""

@@ -1,4 +1,4 @@
-"""A small backup file."""
+"""Writes a small backup file without a cluster."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ DATA = {"a": 1, "b": ["two", {"three": 3.0}], "long": "x" * 2_000_000}
 
 
 def written(path: Path, data: Any = DATA, group: str = "g") -> StoredSnapshot:
-    """A backup, as a client writes it."""
+    """Write a backup of `data` to `path`, as a client would, and return its snapshot's description."""
     sessions = Sessions()
     sessions.open(3, 1_000, "named")
     configuration = core.Configuration(["old1", "old2"]).plain()

@@ -4,7 +4,7 @@ from raftplug._machine.state_machine import Snapshot, StateMachine
 
 
 class Blob(StateMachine):
-    """A number is recorded, ["size", n] sets the bytes that a snapshot has besides, and bytes only grow the log."""
+    """Records integers.  ["size", n] pads its snapshots with n bytes, and a bytes transition only grows the log."""
 
     def __init__(self):
         self.items, self.size = [], 0

@@ -1,4 +1,4 @@
-"""A class in several versions, and a driver of its machine without a replica."""
+"""Two versions of a `Replicated` class, and `Driven`, which runs a class's state machine without a replica."""
 
 import enum
 from dataclasses import dataclass
@@ -85,9 +85,9 @@ class Cart2(Cart):
 
 
 class Driven:
-    """The machine of keyed objects in a directory, or without one that of a single instance.
+    """Runs the state machine of keyed objects in `directory`, or of a single instance if that is None.
 
-    With `logs_schemas` it is a leader whose group has protocol 4: each start is followed by the shape of its class.
+    With `logs_schemas` it acts as the leader of a group with protocol 4, which logs the class's schema after a start.
     """
 
     def __init__(self, kind, directory=None, logs_schemas=True, **options):
@@ -144,7 +144,7 @@ class Driven:
         return list(self.machine.stream_snapshot(self.at.index, 1))
 
     def fill_disk(self):
-        """Stop the file from growing, and have each change written to it at once."""
+        """Stop the file from growing, and have each change written to it immediately."""
         self.machine.store.run("PRAGMA max_page_count = 1")
         self.machine.store._most_bytes = 0
 

@@ -1,4 +1,4 @@
-"""Forked children, and what they say."""
+"""Runs functions in forked children, and collects their errors and exit codes."""
 
 import os
 import signal
@@ -11,7 +11,7 @@ PATIENCE_S = 60.0
 
 
 def fork_unnoticed(fork: Callable[[], int] = os.fork) -> int:
-    """A fork that raftplug is not told of, as one in C.  Unlike that, it is safe while other threads are busy."""
+    """Fork without notifying raftplug, as C code does.  Unlike a fork in C, it is safe while other threads are busy."""
     forks._is_noticing = True
     try:
         return fork()
@@ -20,7 +20,7 @@ def fork_unnoticed(fork: Callable[[], int] = os.fork) -> int:
 
 
 def in_child(do: Callable[[], object], fork: Callable[[], int] | None = None) -> str:
-    """What `do()` said in a child process: the type and text of its error, or nothing."""
+    """Run `do()` in a forked child, and return the type and text of its exception, or "" if it raised none."""
     reader, writer = os.pipe()
     pid = (fork or os.fork)()
     if pid == 0:
@@ -39,7 +39,7 @@ def in_child(do: Callable[[], object], fork: Callable[[], int] | None = None) ->
 
 
 def ended(pid: int, patience_s: float = PATIENCE_S) -> int:
-    """The exit code of a child; it must end by itself in time."""
+    """Wait for a child to exit, and return its exit code.  After `patience_s`, kill it and fail."""
     until = time.monotonic() + patience_s
     while time.monotonic() < until:
         found, status = os.waitpid(pid, os.WNOHANG)

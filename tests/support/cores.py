@@ -1,4 +1,4 @@
-"""Loads a core for a test."""
+"""Loads the pure Python core or the compiled core for a test."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from raftplug.errors import InvalidArgument
 
 
 def load_core(name: str) -> SimpleNamespace:
-    """The core `name`; without it the test is skipped, but under RAFTPLUG_REQUIRE_EXT=1 it fails."""
+    """Return the core `name`.  If it is missing, skip the test, or fail it under RAFTPLUG_REQUIRE_EXT=1."""
     try:
         return cores.load(name)
     except InvalidArgument as error:
@@ -25,7 +25,7 @@ def load_core(name: str) -> SimpleNamespace:
 
 
 def running(module):
-    """The namespace in which the code of a module of `classes/` runs: its own, or that of the extension."""
+    """Return the namespace in which a module of `classes/` runs: the extension if that is in use, else the module."""
     return cores.compiled_classes() or module
 
 
@@ -46,4 +46,4 @@ other_core_is_slow = pytest.mark.parametrize(
     [pytest.param(name, marks=() if name == cores.name else pytest.mark.slow) for name in ("python", "cython")],
     indirect=True,
 )
-"""For a costly test: by default it runs on this process's core, and with `-m slow` on the other."""
+"""Decorates a costly test: by default it runs on this process's core, and with `-m slow` on the other core."""

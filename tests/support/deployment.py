@@ -1,4 +1,4 @@
-"""Real nodes on data directories and a virtual clock, for tests that play an operator."""
+"""`Deployment`: real nodes with data directories on a virtual clock, for tests that act as an operator."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ IDS = ("n1", "n2", "n3")
 
 
 class _Items(StateMachine):
-    __module__ = "raftplug.tests"  # A base that identifies no machine.
+    __module__ = "raftplug.tests"  # Keeps this base class out of a state machine's identity.
 
     def __init__(self):
         self.items = []
@@ -50,7 +50,7 @@ class Journal(_Items):
 
 
 class Shredder(_Items):
-    """Takes the snapshots and transitions of the others, and loses everything."""
+    """Accepts the snapshots and transitions of `Ledger` and `Journal`, but discards all data."""
 
     def apply_transition(self, transition):
         self.items = []
@@ -76,7 +76,10 @@ class _Node(Node):
 
 
 class Deployment:
-    """A context manager.  `file` holds the arguments that all nodes share; its groups map to classes."""
+    """A context manager that runs nodes.  `file` holds the arguments that all nodes share, like a configuration file.
+
+    The values of `groups` are state machine classes or names.  The nodes and clients in `cut` lose all their messages.
+    """
 
     def __init__(self, root: Path, groups=None, *, seed: int = 0, **file: Any) -> None:
         self._entropy, self._patches = random.Random(seed), contextlib.ExitStack()
@@ -94,7 +97,7 @@ class Deployment:
         self._clients: dict[str, Client] = {}
 
     def __enter__(self) -> Deployment:
-        # Nonces seed the election timers, so with these a run repeats.  `secrets` draws from the second.
+        # Nonces seed the election timers, so seeded entropy makes a run repeatable.  `secrets` uses `_urandom`.
         for source in ("os.urandom", "random._urandom"):
             self._patches.enter_context(mock.patch(source, self._entropy.randbytes))
         wall = SimpleNamespace(time=lambda: self.clock.wall_ms() / 1000, time_ns=lambda: self.clock.wall_ms() * 10**6)
@@ -113,7 +116,7 @@ class Deployment:
                 node.stop()
 
     def launch(self, id, directory=None, connect=None, **changes) -> Node:
-        """Start a process that is not one of `nodes`.  `connect(id, cluster)` opens its transports, if it is given."""
+        """Start a node without adding it to `nodes`.  If given, `connect(id, cluster)` opens its transports."""
         options = {**self.file, **changes}
         options["groups"] = {group: each if type(each) is str else each() for group, each in options["groups"].items()}
         node = _Node(id, data_dir=self.root / str(directory or id), **{"url": self.url, **options})
@@ -123,12 +126,12 @@ class Deployment:
         return node
 
     def skewed(self, seconds):
-        """A context manager: nodes start, and copies are made, on a host whose clock is so much ahead."""
+        """Return a context manager in which nodes start, and copies are made, with the wall clock `seconds` ahead."""
         wall_ms = self.clock.wall_ms
         return mock.patch.object(self.clock, "wall_ms", new=lambda: wall_ms() + int(1000 * seconds))  # noqa: PT008
 
     def elsewhere(self, prefix) -> dict[str, str]:
-        """The options of a node under another prefix.  It has a hub of its own, since a hub knows no prefixes."""
+        """Return the options for a node under another prefix.  It gets a separate hub, since hubs ignore prefixes."""
         MemoryHub.named(f"{self.url.partition('://')[2]}-{prefix}").clock = self.clock
         return {"url": f"{self.url}-{prefix}", "prefix": prefix}
 
@@ -142,7 +145,7 @@ class Deployment:
             self.nodes.pop(id).stop()
 
     def kill(self, id) -> None:
-        """As kill -9: no hand-over, no snapshot, and the record and the pid stay."""
+        """Simulate kill -9: no leadership transfer and no snapshot; the discovery record and the pid file remain."""
         node, records = self.nodes.pop(id), {key: each for key, each in self.hub.records.items() if key[1] == id}
         node.is_killed, is_cut = True, id in self.cut
         self.cut.add(id)
@@ -156,7 +159,7 @@ class Deployment:
         """Make the directory of a stopped node look as kill -9 leaves it."""
         (self.root / directory / "pid").write_text("1\n")
         with contextlib.suppress(FileNotFoundError):
-            os.utime(self.root / directory / "residence")  # The files' times are real, and its last note was exact.
+            os.utime(self.root / directory / "residence")  # File times are real; the last note was exact.
 
     def restart(self, id, **changes) -> None:
         if id in self.nodes:
@@ -164,7 +167,7 @@ class Deployment:
         self.start(id, **changes)
 
     def roll(self, **changes) -> None:
-        """Change the file, and restart one node after the other."""
+        """Apply `changes` to the shared arguments, and restart the nodes one at a time."""
         self.file.update(changes)
         for id in list(self.nodes):
             self.restart(id)
@@ -219,7 +222,7 @@ class Deployment:
         return None if members["outgoing"] or members["learners"] else members["voters"]
 
     def has_caught_up(self, id, group="a") -> bool:
-        """Whether the node's present directory votes, and has the group's state."""
+        """Return whether the node votes with its current data directory, and has the group's state."""
         row = self.nodes[id].status(group)
         return id in row["voters"] and row["leader"] is not None and not row["lag"] and not row["learners"]
 

@@ -15,7 +15,7 @@ COMMAND = [sys.executable, "-m", "raftplug", "dev", "--port", "0", "--http-port"
 
 
 class Dev:
-    """A running cluster: what --json printed, its process, and the environment of a client."""
+    """A running `raftplug dev`: the fields that --json printed, its process, and a client's environment variables."""
 
     def __init__(self, process, summary, env):
         self.process = process
@@ -26,7 +26,7 @@ class Dev:
         self.env = {**env, "RAFTPLUG_REDIS": self.redis, "PATH": path}
 
     def localized(self, text):
-        """The text with this cluster's ports in place of the default ones."""
+        """Return `text` with this cluster's ports in place of the default ones."""
         urls = dict(enumerate([self.redis, *(node["http"] for node in self.nodes.values())], 7379))
         return re.sub(r"(?<=:)73(79|8\d)\b", lambda port: urls[int(port[0])].rpartition(":")[2], text)
 

@@ -70,7 +70,7 @@ def unpack(release, path):
 
 
 def ids_of(release):
-    """The ids that `--peers 1,2,3` meant in a release."""
+    """Return the node ids that `--peers 1,2,3` meant in a release."""
     return ["1", "2", "3"] if release == "5ebeb5a" else [1, 2, 3]
 
 

@@ -1,4 +1,4 @@
-"""Sources of a class in many edited forms, and a group to which they are deployed."""
+"""Generates edited versions of a class's source, and deploys them to a simulated group."""
 
 import linecache
 import sys
@@ -42,7 +42,7 @@ def wallet(name="balance", more="", version=1, init=None, deposit=None, read=Non
 
 
 def lazy(name, **parts):
-    """Only `deposit` assigns its attribute."""
+    """Return the source of a wallet whose attribute is first assigned by `deposit`, not by `__init__`."""
     deposit = f"self.{name} = getattr(self, '{name}', 0) + amount"
     return wallet(**{"init": "self.owner = None", "deposit": deposit, "read": f"getattr(self, '{name}', 0)", **parts})
 
@@ -81,7 +81,7 @@ class Group:
             self.driven.sleep(1)
 
     def refuses(self, source, text):
-        """The earlier code must still have its data afterwards."""
+        """Check that `source` is refused with an error matching `text`, and that the earlier code keeps its data."""
         before = self.read()
         pieces = self.driven.snapshot()
         with pytest.raises(errors.RaftplugError, match=text):

@@ -1,4 +1,4 @@
-"""What the program of `support.endings` does with the clients of all packages."""
+"""The clients of all packages, as the program in `support.endings` uses them."""
 
 import asyncio
 import contextlib
@@ -18,7 +18,7 @@ import raftplug
 from raftplug import Client
 from raftplug.errors import Unavailable
 
-LONG_S = 3600  # A TTL that cannot be what frees something during a test.
+LONG_S = 3600  # A TTL so long that nothing expires during a test.
 
 
 class Mailer(raftplug.Replicated):
@@ -81,7 +81,7 @@ class Clients:
             client.close()
 
     def survivors(self):
-        """Objects that use the clients while they are freed.  A daemon thread waits for a lock meanwhile."""
+        """Return objects that use the clients while they are freed.  Also start a daemon thread that awaits a lock."""
         client = self.clients["primitives"]
         waiter = Lock(client, f"{self.name} kept", LONG_S, release_on_close=True)
         threading.Thread(target=_wait_for, args=(waiter, "close" in sys.argv[1]), daemon=True).start()
@@ -97,7 +97,7 @@ class Clients:
         return half_read, _Destructor(self)
 
     def leave_work_behind(self, closes=False):
-        """Cancel calls whose requests are under way, so that their repairs have only begun."""
+        """Cancel calls whose requests are in flight, so that their cleanup has only just begun."""
         asyncio.run(self._cancel_calls(closes))
 
     async def _cancel_calls(self, closes):
@@ -125,7 +125,7 @@ class _Destructor:
 
 
 def _wait_for(lock, is_closed_by_hand):
-    """Only `close` may end the wait: at an exit, the error would print a traceback."""
+    """Wait for a lock.  Only `close` may end the wait: at interpreter exit, the error would print a traceback."""
     with contextlib.suppress(*[Unavailable] if is_closed_by_hand else []):
         lock.acquire()
         os.write(1, b"the waiter went on\n")

@@ -1,7 +1,7 @@
 """Ends a process in each usual way, while it has the clients of all packages open.
 
-`run` starts this file as a program.  The program reports each thing that it observes on a line of its own, and leaves
-locks, transactions and cancelled calls behind under its name, which the test then looks for in the cluster.
+`run` starts this file as a program.  The program prints one line per observation.  It leaves locks, transactions and
+cancelled calls behind under its name, which the test then looks for in the cluster.
 """
 
 import atexit
@@ -29,7 +29,7 @@ ENDINGS = {
     "multiprocessing forkserver": 0,
     "multiprocessing spawn": 0,
 }
-"""The exit code of each.  In all of them an `asyncio.run` has ended just before, with cancelled calls."""
+"""The exit code of each ending.  Just before each, an `asyncio.run` has ended with cancelled calls."""
 
 
 def run(ending, url, name, *options, timeout, **environment):
@@ -67,7 +67,7 @@ def after_main(clients):
 
 
 def in_children(ending, url, name):
-    """Have a child end, and check that this has not released the lock of its parent."""
+    """Run a child process to its end, and check that its exit has not released the parent's lock."""
     import multiprocessing
 
     from raftplug_primitives import Lock

@@ -1,7 +1,7 @@
-"""The pytest plugin that keeps the settings of a person's shell out of the tests, and out of their processes.
+"""The pytest plugin that keeps a developer's environment variables out of the tests and their subprocesses.
 
 Such a variable may name a real server, as RAFTPLUG_REDIS, CELERY_BROKER_URL and http_proxy do, or change what a command
-prints.  No list of those could be complete, so this one names the variables that stay.
+prints.  No list of those could be complete, so `KEPT` lists the variables that remain instead.
 """
 
 import os
@@ -12,11 +12,11 @@ import pytest
 KEPT = (
     # The host, and where its programs and libraries are.
     *("PATH", "HOME", "USER", "LOGNAME", "TMPDIR", "TZ", "TZDIR", "LD_*", "DYLD_*"),
-    # Which Python runs, and what it imports.
+    # The interpreter and its import path.
     *("VIRTUAL_ENV", "PYTHONHOME", "PYTHONPATH", "PYTHONUSERBASE", "PYTHONNOUSERSITE", "PYTHONPYCACHEPREFIX"),
     # The compiler, and the sanitizers.
     *("CC", "SDKROOT", "DEVELOPER_DIR", "ASAN_OPTIONS", "UBSAN_OPTIONS", "PYTHONMALLOC"),
-    # What a developer tells the suite.
+    # The developer's options for the test suite.
     *("RAFTPLUG_CORE", "RAFTPLUG_REQUIRE_EXT", "RAFTPLUG_REWRITE_*", "RAFTPLUG_TEST_*", "SQL_SIGNALS_STEP", "MUTANT"),
     *("PYTHONHASHSEED", "PYTHONBREAKPOINT", "PYTEST_TIMEOUT", "PYTEST_VERSION", "PYTEST_XDIST_*", "PYTEST_DEBUG*"),
 )

@@ -6,7 +6,7 @@ import pytest
 
 
 def import_large(name):
-    """Import a module of the extra `test-slow`.  Without it the test fails, since a skip would go unnoticed."""
+    """Import a module of the extra `test-slow`.  If it is missing, fail the test, since a skip would go unnoticed."""
     try:
         return importlib.import_module(name)
     except ModuleNotFoundError as error:

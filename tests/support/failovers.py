@@ -1,4 +1,4 @@
-"""Three nodes and some clients that count, while something happens to their Redis."""
+"""Runs three nodes, and clients that increment a counter, while their Redis fails over."""
 
 import contextlib
 import threading
@@ -19,7 +19,7 @@ def node_on(redis, directory, id, peers=IDS, **options):
 
 @contextlib.contextmanager
 def counting(redis, clients=4, **options):
-    """Yields a function that waits until every client has made progress.  No call may fail, or count twice."""
+    """Run the clients; yield a function that waits until each has made progress.  No call may fail or run twice."""
     results = [[] for _ in range(clients)]
     done = threading.Event()
 

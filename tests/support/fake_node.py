@@ -23,7 +23,7 @@ GROUP = "things"
 
 
 class FakeNode:
-    """What a node is to a client: it announces itself and answers; its log is its session table and a list."""
+    """A node as a client sees it: it announces itself and responds.  It has a session table and a list, but no log."""
 
     def __init__(self, cluster: Cluster, id: Any, uuid: bytes = UUID, group: str = GROUP, **record: Any) -> None:
         self.cluster = cluster
@@ -83,7 +83,7 @@ class FakeNode:
 
 
 class Serving:
-    """A fake node with a thread of its own."""
+    """Runs a fake node in a dedicated thread."""
 
     def __init__(self, node: FakeNode) -> None:
         self.node = node

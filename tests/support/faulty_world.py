@@ -1,4 +1,4 @@
-"""Real nodes and real clients on a clock that only the test moves, with faults."""
+"""A `World` with injected faults, whose clients are real `Client` objects on the virtual clock."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class FakeClient(Client):
         self.running: dict[Steps[None], Future | None] = {}
 
     def close(self) -> None:
-        """There is no thread to end."""
+        """Do nothing, since there is no thread to stop."""
 
     def now_us(self) -> int:
         return int(self.world.now * self.rate)
@@ -55,7 +55,7 @@ class FakeClient(Client):
                 self.go_on(steps, waits_for and waits_for.exception(0))
 
     def cancel(self, steps: Steps[None]) -> None:
-        """Raise CancelledError where a generator waits."""
+        """Raise CancelledError in a generator, at the point where it is waiting."""
         self.go_on(steps, CancelledError())
 
     def go_on(self, steps: Steps[None], error: BaseException | None) -> None:
@@ -71,12 +71,12 @@ class FakeClient(Client):
 
 
 class FaultyWorld(World):
-    """Three nodes and some clients, each with a clock of its own.
+    """Three nodes and some clients, whose clocks run at different rates.
 
     Attributes:
-        deaf: the nodes and clients that get no messages, while theirs arrive: answers are lost.
-        loss: the part of all messages that is lost.
-        paused: the nodes and clients that have no turns, while their clocks go on.
+        deaf: the nodes and clients that can send messages but receive none, so their responses are lost.
+        loss: the fraction of all messages that is lost.
+        paused: the nodes and clients whose event loops are suspended, while their clocks keep running.
     """
 
     def __init__(self, seed: int, clients: int, machine: Callable[[], Any], settings: Settings | None = None) -> None:
@@ -96,7 +96,7 @@ class FaultyWorld(World):
         return self.loss > 0 and self.chance.random() < self.loss
 
     def start(self, id: str) -> None:
-        """Start a node, or start it again on its directory."""
+        """Start or restart a node on its data directory."""
         self.restart(id, clock=lambda: int(self.now * self.rates[id]))
 
     def step(self) -> None:
@@ -112,7 +112,7 @@ class FaultyWorld(World):
         return {**super().active_faults(), "deaf": self.deaf, "paused": self.paused}
 
     def disturb(self) -> None:
-        """Begin a fault, or end all of a kind."""
+        """Start or end a random fault, or end all faults."""
         one = self.chance.choice([*IDS, *(client.id for client in self.users)])
         fault = self.chance.choice(FAULTS)
         if fault == "none":

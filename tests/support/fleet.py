@@ -1,4 +1,4 @@
-"""A `World` whose nodes are restarted with other code."""
+"""`Fleet`: a `World` whose nodes can be restarted with different state machine code."""
 
 from raftplug._machine.state_machine import Snapshot, StateMachine
 from raftplug.node.shutdown import Shutdown
@@ -7,7 +7,7 @@ from support.world import IDS, World
 
 
 class Plain(StateMachine):
-    """`code` names the edition; without one, another `rate` is a fault of the host."""
+    """Adds `rate` times each amount.  A different `rate` without a different `code` (version) is a host fault."""
 
     def __init__(self, code="old", rate=1, shows=lambda value: value):
         self.code_version, self.rate, self.shows, self.value = code, rate, shows, 0

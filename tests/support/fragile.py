@@ -1,4 +1,4 @@
-"""A state machine that fails on command, and leaves its state half changed when it does."""
+"""A state machine that fails on command, and can leave its state half changed."""
 
 from raftplug.errors import LocalFailure, OutOfSpace
 from support.deployment import Ledger
@@ -7,7 +7,7 @@ HALF = "half"
 
 
 class Fragile(Ledger):
-    """`fault` is None, "broken" or "full"; it strikes in the methods that `at` names."""
+    """`fault` is None, "broken" or "full"; it is raised in the operations that `at` names."""
 
     poison = None
 

@@ -20,11 +20,11 @@ class Adder(StateMachine):
 
 
 class World(worlds.World):
-    """Three whole nodes with some groups each, which counts frames and visits."""
+    """Three nodes that each run `groups` groups.  It counts the frames sent, and the iterations of each group."""
 
     def __init__(self, core: Any, groups: int = 2, settings: Settings | None = None) -> None:
         self.frames: Counter[tuple[Any, Any]] = Counter()
-        self.visits: Counter[str] = Counter()  # How often a driver of the group had a turn, on any node.
+        self.visits: Counter[str] = Counter()  # By group, the iterations of its drivers on all nodes.
         names = [f"g{number}" for number in range(groups)]
         super().__init__(core, settings=settings, machine=Adder, groups=names)
 

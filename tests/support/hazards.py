@@ -129,7 +129,7 @@ class Shop(raftplug.Replicated):
 """
 ALL = range(11, 100)
 
-# By a part of the advice, and by the minor versions of Python on which release 0.3.0 refused them.
+# Keyed by a part of the advice, and by the minor versions of Python on which release 0.3.0 refused them.
 HAZARDS = {
     ("logged.now", ALL): [
         "time.time()",

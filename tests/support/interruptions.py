@@ -28,15 +28,15 @@ _MOST = 5000
 
 
 class TimeLimit(Exception):
-    """As Celery's SoftTimeLimitExceeded, which `except Exception` catches."""
+    """Like Celery's SoftTimeLimitExceeded, which `except Exception` catches."""
 
 
 class Timeout(BaseException):
-    """As gevent's."""
+    """Like gevent's Timeout, which `except Exception` does not catch."""
 
 
 class Alarm(TimeoutError):
-    """As many handlers of SIGALRM raise.  `except OSError` catches it, too."""
+    """The kind of error that many SIGALRM handlers raise.  `except OSError` catches it, too."""
 
 
 KINDS = (TimeLimit, Timeout, KeyboardInterrupt)
@@ -86,7 +86,10 @@ class Attempt:
                 signal.raise_signal(signal.SIGUSR1)
 
     def _discarded(self, unraisable):
-        """From Python 3.13 on, `_is_being_closed` cannot tell: the signal goes to the next entry instead."""
+        """Move the signal to the next entry if a closing generator discarded it.
+
+        From Python 3.13 on, `_is_being_closed` cannot detect that case in advance.
+        """
         codes = [frame.f_code for frame, _ in traceback.walk_tb(unraisable.exc_traceback)]
         if unraisable.exc_value is not self.error:
             self._report(unraisable)
@@ -96,7 +99,7 @@ class Attempt:
             sys.settrace(self._entered)
 
     def _counts(self, frame):
-        """Python discards an exception in a finalizer or a weak reference's callback, whoever wrote it."""
+        """Return whether an entry counts.  Those in finalizers and weakref callbacks do not: Python discards errors."""
         if _is_being_closed(frame):
             return False
         while frame is not None and frame is not self._block:
@@ -108,7 +111,7 @@ class Attempt:
 
 
 def _is_being_closed(frame):
-    """A generator that is discarded gets GeneratorExit.  A tracer sees an entry there, but no signal is handled."""
+    """Return whether a discarded generator gets GeneratorExit.  A tracer sees an entry, but no signal is handled."""
     is_thrown = dis.opname[frame.f_code.co_code[frame.f_lasti]] != "RESUME"
     return is_thrown and frame.f_code.co_flags & inspect.CO_GENERATOR and "throw" not in frame.f_back.f_code.co_names
 
@@ -120,7 +123,7 @@ def _is_finalizer(code):
 
 
 def attempts(kinds=KINDS):
-    """An attempt for each function entry of the block and each kind of exception.  Numbers repeat between kinds."""
+    """Yield an attempt for each function entry of the block and each kind of exception.  Each kind counts from 1."""
     for kind in kinds:
         for number in itertools.count(1):
             assert number < _MOST, "the block makes ever more calls"
@@ -132,6 +135,6 @@ def attempts(kinds=KINDS):
 
 
 def blocking_methods(kind):
-    """The names of a class's public methods, but for those that return a future or a coroutine."""
+    """Return the names of a class's public methods, except for those that end with `_async`."""
     methods = (name for name in dir(kind) if inspect.isfunction(inspect.getattr_static(kind, name)))
     return {name for name in methods if not name.startswith("_") and not name.endswith("_async")}

@@ -1,4 +1,4 @@
-"""An encrypting cluster key, and client keys that are made from it."""
+"""Cluster keys that encrypt, and client keys that are derived from them."""
 
 from raftplug.wire.client_key import derive
 from raftplug.wire.cluster_key import cluster_keys

@@ -1,4 +1,4 @@
-"""Finds the leader among real nodes."""
+"""Starts clusters in which n1 is the leader, and runs in this process."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def put(value: Any) -> dict[str, Any]:
 
 @contextlib.contextmanager
 def node_of(cluster: Cluster, id: str, settings: Settings | None = None, **more: Any) -> Iterator[Node]:
-    """A node of the cluster in this process."""
+    """Run a node of the cluster in this process."""
     options: Any = {"redis": cluster.server.url, "group": "g", "machine": "kv", "settings": settings, **more}
     with Node(id, data_dir=cluster.directory / id, **options) as node:
         yield node
@@ -26,7 +26,7 @@ def node_of(cluster: Cluster, id: str, settings: Settings | None = None, **more:
 
 @contextlib.contextmanager
 def leading(cluster: Cluster, settings: Settings | None = None, **environment: str) -> Iterator[Node]:
-    """n1 in this process leads; n2 and n3 are processes."""
+    """Yield n1, which runs in this process and is the leader.  n2 and n3 are separate processes."""
     with node_of(cluster, "n1", settings, peers=PEERS, bootstrap=True) as node:
         cluster.start("n2", "n3", bootstrap=True, **environment)
         with Client(cluster.server.url, group="g") as client:
@@ -43,7 +43,7 @@ def leading(cluster: Cluster, settings: Settings | None = None, **environment: s
 
 @contextlib.contextmanager
 def virtually_leading(settings: Settings | None = None) -> Iterator[tuple[VirtualCluster, Node]]:
-    """A cluster with the kv machine on a virtual clock, and n1, which leads it."""
+    """Yield a kv cluster on a virtual clock, and its leader n1."""
     with VirtualCluster("kv", settings) as cluster:
         cluster.client.transfer_leadership("n1")
         cluster.client.propose(put(0))

@@ -1,4 +1,4 @@
-"""The programs that system/life_cycle.py runs under either release: a client's load, and a node of a plain machine."""
+"""Programs that system/life_cycle.py runs under either release: a client workload, and a plain state machine's node."""
 
 import inspect
 import itertools
@@ -85,7 +85,7 @@ def work(url, name, era):
 
 
 class Sum(StateMachine):
-    """Without `apply_at` and snapshots, so that only the log can keep an old release out."""
+    """Has no `apply_at` and no snapshots, so that only its log can make an old release refuse to start."""
 
     total = 0
 

@@ -1,9 +1,9 @@
 """A model of the Redis transport on a virtual clock, in which a host's link to the server can be cut.
 
 The `memory://` transport shows every record at once, and cannot fail.  Redis differs in ways that matter to the rules
-for rival clusters, and the model keeps those:
+for conflicting clusters, and the model reproduces those:
 
-- A process answers `directory` from what it has read before, and asks for news at most every half second.
+- A process answers `directory` from the records that it has cached, and refreshes them at most every half second.
 - Records that a process knows survive a flush of the server, and a cut of its link.
 - While its link is cut, a process reports `redis_unreachable`.  Afterwards it writes its last record again.
 - Two processes with the same address both receive its frames.
@@ -22,7 +22,7 @@ _UNREACHABLE = "the link to the server is cut"
 
 
 class Server:
-    """What a Redis holds under one prefix."""
+    """The data that a Redis server holds under one prefix."""
 
     def __init__(self, clock) -> None:
         self.hub = MemoryHub()
@@ -63,7 +63,7 @@ class Connection(MemoryCluster):
         self._known = {}
         self._has_read = False  # Since the connection was made.
         self._asked_at = -_READ_EVERY_S
-        self._reply = None  # The server's records, on their way here.
+        self._reply = None  # The server's records, while the reply is in flight.
         server.connections.append(self)
         link.connections.append(self)
 

@@ -1,4 +1,4 @@
-"""The parts of the agreement of one replica, on a log that the test writes, with mocks for everything around them."""
+"""One replica's agreement components, on a log that the test writes, with mocks for everything around them."""
 
 import itertools
 from array import array
@@ -41,10 +41,11 @@ def answering(**results):
 
 
 class Replica:
-    """The member a of a, b and c.  Times are ms since its start; a heartbeat has 100, an election timeout 500.
+    """Member a of a group a, b, c.  Times are in ms since its start; a heartbeat is 100, an election timeout 500.
 
-    `log` has a word for each entry: t, u (of a session), n (empty), or an act such as `grant` or `seal:2`, with a star
-    if it is of other code.  Such a seal matches any state.  All are committed, and those before a bar are applied.
+    `log` has a word for each entry: t (a transition), u (a session's transition), n (a no-op), or a seal's act such as
+    `grant` or `seal:2`, with a star if different code wrote it.  Such a seal matches any state.  All entries are
+    committed, and those before a `|` are applied.
     """
 
     def __init__(self, log="grant", code=OWN, members="abc", on_disk=0, stored="", **settings):
@@ -115,7 +116,7 @@ class Replica:
         return self.log.append(self.raft.term, kind, payload)
 
     def given(self, facts):
-        """Set statuses, attributes, and the results of mocks, the last two by their paths."""
+        """Set statuses, attributes, and the return values of mocks.  The last two are named by dotted paths."""
         for path, value in facts.items():
             if isinstance(path, Status):
                 self.replica_status.change(path, value)
@@ -136,7 +137,7 @@ class Replica:
         return self
 
     def apply(self, digest=-1):
-        """Execute the next entry, whatever the limit."""
+        """Execute the next entry, ignoring the apply limit."""
         trail, index = self.trail, self.trail.last + 1
         self.verifier.update()
         self.applier.applied = index
@@ -170,12 +171,12 @@ class Replica:
         return self
 
     def lead(self):
-        """What it does in a turn as the leader."""
+        """Run one iteration as the leader, and return its actions as words."""
         self.given({"raft.role": LEADER, "raft.leader": "a"}).turn()
         return " ".join(
             self.done + ["execute"] * bool(self.verifier.executes_in_term) + ["block"] * self.sealer.is_blocked
         )
 
     def told(self):
-        """The last report to each member since the last turn began."""
+        """Return the last report that was sent to each member since the last iteration began."""
         return {id: Report.decode(body) for id, body in self.sent}

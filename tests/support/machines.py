@@ -27,7 +27,7 @@ FOREVER = 1 << 62
 
 
 class Adder(StateMachine):
-    """Adds whole numbers; anything else is an error."""
+    """Adds integers, and raises ValueError for any other transition."""
 
     def __init__(self) -> None:
         self.total = 0
@@ -42,7 +42,7 @@ class Adder(StateMachine):
 
 
 class Batcher(Batching, Adder):
-    """The same in batches."""
+    """An `Adder` that applies batches, and records their sizes."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -74,7 +74,7 @@ def plainly(transition: Any) -> Entry:
 
 
 def apply_all(machine: Any, entries: list[Entry], cuts: random.Random | None = None, **limits: Any) -> list[Any]:
-    """Everything that can be seen of it: outcomes, sessions, state, digests."""
+    """Apply the entries, and return all that is observable: outcomes, sessions, state and digests."""
     applying = applier(machine, **limits)
     outcomes: list[Any] = []
     while applying.applied < len(entries):
@@ -88,7 +88,7 @@ def apply_all(machine: Any, entries: list[Entry], cuts: random.Random | None = N
 
 
 class DigestedCounter(Counter):
-    """Its state on one replica can be changed behind everybody's back."""
+    """A counter with a digest.  Setting `flipped` makes one replica diverge without a log entry."""
 
     flipped = 0
 
@@ -104,7 +104,7 @@ def work(world: World, count: int) -> None:
 
 
 class Slow(Counter):
-    """Each transition takes as long as it says."""
+    """Each transition advances the world's clock by its "ms"."""
 
     world: Any = None
 
@@ -114,7 +114,7 @@ class Slow(Counter):
 
 
 class SlowWorld(World):
-    """What machines do is done when the test says so, once they have threads of their own."""
+    """While `hold` is set, the jobs of state machines that have dedicated threads wait for `release`."""
 
     def __init__(self, core: Any, machine: type[Counter] = Slow, **options: Any) -> None:
         self.jobs: dict[str, list[Callable[[], None]]] = {id: [] for id in IDS}
@@ -141,7 +141,7 @@ class SlowWorld(World):
         super().boot(id, own_thread=start, **more)
 
     def release(self, id: str | None = None) -> None:
-        """Let what the machines do at this moment be done."""
+        """Run the held jobs of one node, or of all nodes."""
         for each in IDS if id is None else (id,):
             jobs, self.jobs[each] = self.jobs[each], []
             for job in jobs:

@@ -5,7 +5,7 @@ from pathlib import Path
 
 
 def shown_output(text: str) -> list[str]:
-    """The lines that a text shows as the output of its shell blocks."""
+    """Return the lines that a text shows as the output of its shell blocks."""
     return "".join(re.findall(r"(?s)The output (?:is|includes):\n\n```text\n(.*?)```", text)).splitlines()
 
 

@@ -64,7 +64,7 @@ CLASSES = (Color, Right, Item, Slotted, Point, Pair, Model, Plain)
 
 
 def graph(value, seen=None):
-    """A value with its classes, its order, and which of its mutable parts are one object."""
+    """Return a comparable form of a value, which shows its classes, its order, and which mutable parts are shared."""
     seen = {} if seen is None else seen
     name = value.__class__.__name__
     if isinstance(value, set | frozenset):
@@ -110,7 +110,7 @@ class Member(Replica):
             self.load(snapshot_from.applier.applied, b"".join(snapshot_from.snapshot()))
 
     def pass_time(self, seconds=0, version=2):
-        """`version` is the group's: that of the class plus one."""
+        """Apply a tick at `seconds`.  `version` is the group's version, which is the class's version plus one."""
         self.apply([(TICK, TERM, Tick(1 + seconds * 10**6, 10**15 + seconds * 10**6, b"12345678", version).encode())])
 
     def call(self, *request):

@@ -22,7 +22,7 @@ atexit.register(lambda: [each.close() for each in _claims])
 
 
 def free_ports(count: int) -> list[int]:
-    """Loopback ports that stay free until their server starts, and while it restarts.
+    """Return loopback ports that stay free until their server starts, and while it restarts.
 
     The UDP port of the same number stays bound, which keeps parallel tests from choosing it.
     """

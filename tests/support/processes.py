@@ -1,4 +1,4 @@
-"""Real `raftplug` processes for tests: run to their end, or kept running and ended by their pid whatever happens."""
+"""Runs real `raftplug` processes, either to completion or in the background until the test kills them by pid."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ runpy.run_module("raftplug", run_name="__main__", alter_sys=True)
 
 
 def program(*, offline: bool = False, timed_notices: bool = True) -> list[str]:
-    """Return the words that start `raftplug`.
+    """Return the command line that starts `raftplug`.
 
     Args:
         offline: name lookups and connections fail, with a line on stderr.
@@ -53,7 +53,7 @@ def program(*, offline: bool = False, timed_notices: bool = True) -> list[str]:
 def raftplug(
     *arguments: str, stdin: str = "", offline: bool = False, timed_notices: bool = True, **environment: str
 ) -> subprocess.CompletedProcess[str]:
-    """Run `raftplug` to its end.  `program` explains the options."""
+    """Run `raftplug` to completion.  `program` explains the options."""
     return subprocess.run(
         [*program(offline=offline, timed_notices=timed_notices), *arguments],
         input=stdin,
@@ -71,12 +71,12 @@ def invoke(*arguments: str, **environment: str) -> subprocess.CompletedProcess[s
 
 
 def story(core: SimpleNamespace, tell: Callable[..., None], *arguments: object) -> None:
-    """Run a function of a test file, on a core, in a process of its own; it must end by itself and well.
+    """Run a test module's function in a new process, which must exit with 0 and print no exception.
 
     Args:
-        core: the core.
+        core: the core that the process uses.
         tell: the function.
-        arguments: its arguments, as text.
+        arguments: its arguments, which it receives as strings.
     """
     module = tell.__module__.rpartition(".")[2]
     done = subprocess.run(
@@ -94,7 +94,7 @@ def story(core: SimpleNamespace, tell: Callable[..., None], *arguments: object) 
 
 
 def installed(directory: Path, name: str, source: str) -> str:
-    """The PYTHONPATH of a process in which `source` is installed as the plugin `name`."""
+    """Install `source` as the plugin `name` in `directory`, and return the PYTHONPATH that finds it."""
     site = directory / "site"
     info = site / f"{name}_machine-1.0.dist-info"
     info.mkdir(parents=True)
@@ -105,19 +105,19 @@ def installed(directory: Path, name: str, source: str) -> str:
 
 
 def path_with(directory: Path) -> str:
-    """This process's PYTHONPATH, after `directory`."""
+    """Return this process's PYTHONPATH, with `directory` in front."""
     return os.pathsep.join([str(directory), *filter(None, [os.environ.get("PYTHONPATH")])])
 
 
 LOG_LINE: Final = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{3}Z (DEBUG|INFO|WARNING|ERROR) ")
-"""What a line of a node's log begins with; the node and what happened follow."""
+"""The timestamp and level that begin each line of a node's log.  The node's id and the message follow."""
 
 
 Running = Process
 
 
 class Cluster:
-    """Three nodes of the group "g" with the kv machine or another, each with its directory, on one server."""
+    """Up to three node processes of the group "g" on one server, each with its own data directory."""
 
     def __init__(self, server: EmbeddedServer, directory: Path, prefix: str = "raftplug", machine: str = "kv") -> None:
         self.prefix = prefix
@@ -142,7 +142,7 @@ class Cluster:
         self.processes.wait_for(*names)
 
     def run(self, command: str, *arguments: str, stdin: str = "") -> subprocess.CompletedProcess[str]:
-        words = command.split()  # "members list": the options follow both.
+        words = command.split()  # A command such as "members list" has two words before its options.
         words += [*self.options, *arguments]
         return raftplug(*words, stdin=stdin) if stdin or "-" in words or command == "node" else invoke(*words)
 
@@ -152,7 +152,7 @@ class Cluster:
         return running
 
     def client(self) -> Client:
-        """A new client, in this process: a command takes a second to start."""
+        """Return a new client in this process, which is faster than a command: that takes a second to start."""
         return Client(self.server.url, group="g", prefix=self.prefix)
 
     def propose(self, transition: Any) -> Any:
@@ -168,7 +168,7 @@ class Cluster:
             return client.status(timeout=3)
 
     def leader(self) -> str:
-        """Wait until there is one that runs, and return its id."""
+        """Wait until a running node is the leader, and return its id."""
 
         def look() -> str | None:
             leader = self.status()["leader"]
@@ -188,7 +188,7 @@ def succeeded(done: subprocess.CompletedProcess[str]) -> subprocess.CompletedPro
 
 
 def refused(done: subprocess.CompletedProcess[str], code: int, *words: str) -> str:
-    """The one line on stderr of a command that refused, which holds all `words`."""
+    """Check that a command exited with `code` and one line on stderr that contains all `words`.  Return the line."""
     assert done.returncode == code, (done.returncode, done.stdout, done.stderr)
     lines = done.stderr.splitlines()
     assert len(lines) == 1, done.stderr
@@ -206,7 +206,7 @@ def server() -> Iterator[EmbeddedServer]:
 
 @pytest.fixture
 def cluster(server: EmbeddedServer, tmp_path: Path) -> Iterator[Cluster]:
-    """A cluster without nodes; those that a test starts end with it."""
+    """A cluster without nodes.  The nodes that a test starts are killed when it ends."""
     cluster = Cluster(server, tmp_path)
     try:
         yield cluster

@@ -1,6 +1,6 @@
-"""State machines for the machine kit: right ones, and for each check one that is wrong in the way that it looks for.
+"""State machines for testing the machine kit: correct ones, and for each check one with the bug that it looks for.
 
-They have a module of their own, since the kit's other processes import it: without pytest and Hypothesis.
+They are in a separate module because the kit's subprocesses import it, and should not import pytest and Hypothesis.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from raftplug._machine.state_machine import Snapshot, StateMachine, Wait
 
 
 class Reminders(StateMachine):
-    """Reminders with tags, which ring at a time; each change is an event that can be waited for."""
+    """Tagged reminders that ring at a given time.  Each change is an event that a query can wait for."""
 
     def __init__(self) -> None:
         self.reminders: dict[str, list[Any]] = {}

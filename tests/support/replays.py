@@ -30,7 +30,7 @@ def restore(deployment, name, *arguments, id="past", peers="past", env=None):
 
 @contextlib.contextmanager
 def started(deployment, name, groups):
-    """Run the only node of a restored cluster, beside the deployment."""
+    """Run the only node of a restored cluster, alongside the deployment."""
     settings = Settings(min_free_disk_bytes=0)
     node = deployment.launch(
         "past", name, peers=["past"], groups=groups, settings=settings, **deployment.elsewhere(name)

@@ -1,4 +1,4 @@
-"""The command line of a seeded search on data directories."""
+"""The command line for the searches in tests/proof, which run each seed in a temporary directory."""
 
 import argparse
 import logging

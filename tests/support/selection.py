@@ -1,4 +1,4 @@
-"""The pytest plugin that decides which cases are slow, and which slow ones run for each commit."""
+"""The pytest plugin that marks parametrized cases as slow, and selects the slow cases that run for each commit."""
 
 import zlib
 from collections import defaultdict

@@ -1,6 +1,6 @@
-"""Fixtures that start real servers.  Where there is none, `support.suite` skips and counts their tests.
+"""Fixtures that start real servers.  If none is installed, `support.suite` skips and counts their tests.
 
-A test file takes its fixtures: `from support import servers`, then `redis_server = servers.redis_server`.
+A test file imports the fixtures: `from support import servers`, then `redis_server = servers.redis_server`.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from support.waiting import wait_until
 
 
 class Sum(StateMachine):
-    """Adds up whole numbers; a query, whatever it is, gives the sum."""
+    """Adds integers.  Any query returns the sum."""
 
     def __init__(self) -> None:
         self.value = 0
@@ -35,7 +35,7 @@ class Sum(StateMachine):
 
 
 class Inside(NamedTuple):
-    """The parts of a node that runs."""
+    """The internal components of a running node."""
 
     loop: Any
     storage: Any
@@ -44,7 +44,7 @@ class Inside(NamedTuple):
 
 
 def inside(node: Node) -> Inside:
-    """What no call of a user's shows; only this function knows where a node has it."""
+    """Return the components that the public API hides.  Only this function needs to know their private names."""
     return Inside(node._loop, node._storage, node._events, node._machines)
 
 
@@ -55,21 +55,21 @@ PATIENCE_S = 30.0
 
 @pytest.fixture(params=BINARIES)
 def redis_server(request: pytest.FixtureRequest) -> Iterator[EmbeddedServer]:
-    """A fresh server, once for each kind that there is."""
+    """A fresh server.  The test runs once with Valkey and once with Redis."""
     with EmbeddedServer(request.param) as server:
         yield server
 
 
 @pytest.fixture
 def valkey_server() -> Iterator[EmbeddedServer]:
-    """A fresh Valkey, or else a Redis, where one kind of server will do."""
+    """A fresh Valkey, or else a Redis, for tests that need only one kind of server."""
     with EmbeddedServer(real=True) as server:
         yield server
 
 
 @pytest.fixture
 def start_server() -> Iterator[Callable[..., EmbeddedServer]]:
-    """A function that starts servers with options of one's own; all end with the test."""
+    """A function that starts a server with custom options.  All servers stop when the test ends."""
     servers: list[EmbeddedServer] = []
 
     def start(*arguments: str, binary: str | None = None) -> EmbeddedServer:
@@ -112,7 +112,7 @@ class RedisCluster:
 
 @pytest.fixture
 def start_redis_cluster(start_server: Callable[..., EmbeddedServer]) -> Iterator[Callable[..., RedisCluster]]:
-    """A function that starts a Redis Cluster of so many servers; all end with the test."""
+    """A function that starts a Redis Cluster of `count` servers.  All servers stop when the test ends."""
     clusters: list[RedisCluster] = []
 
     def start(count: int, binary: str | None = None) -> RedisCluster:
@@ -126,7 +126,7 @@ def start_redis_cluster(start_server: Callable[..., EmbeddedServer]) -> Iterator
 
 
 class TcpServer:
-    """A server of our own that is no Redis: it answers whatever comes with `answer`, or never."""
+    """A TCP server that is not Redis.  It responds to any data with `answer`, or never if that is None."""
 
     def __init__(self, answer: bytes | None) -> None:
         self._answer = answer
@@ -164,7 +164,7 @@ class TcpServer:
 
 @pytest.fixture
 def http_server() -> Iterator[TcpServer]:
-    """What answers every request with an HTTP error page."""
+    """A server that responds to every request with an HTTP error."""
     server = TcpServer(b"HTTP/1.1 400 Bad Request\r\nContent-Length: 0\r\n\r\n")
     yield server
     server.close()
@@ -172,7 +172,7 @@ def http_server() -> Iterator[TcpServer]:
 
 @pytest.fixture
 def silent_server() -> Iterator[TcpServer]:
-    """What accepts connections and never says anything."""
+    """A server that accepts connections and never responds."""
     server = TcpServer(None)
     yield server
     server.close()

@@ -30,7 +30,7 @@ SENTINEL_ACL = "on >PASSWORD -@all +sentinel|get-master-addr-by-name"
 
 
 class Server:
-    """One process, and an administrator's connection to it."""
+    """One server process, and an administrator's connection to it."""
 
     def __init__(self, shape, lines, password, *arguments):
         self.port = shape.free_port()
@@ -67,7 +67,7 @@ class Server:
         return self.admin.execute_command(*words)
 
     def says(self, *words):
-        """The reply as text; empty after an error."""
+        """Return a command's reply as a string, or "" after an error."""
         try:
             return str(self.ask(*words))
         except redis.RedisError:
@@ -136,7 +136,7 @@ class Single:
 
 class _Replicated(Single):
     def failover(self):
-        """Kill the primary, and return when its replica serves.  The next call starts the dead one again first."""
+        """Kill the primary, and return when its replica serves.  The next call first restarts the killed server."""
         if self.replica.process.poll() is not None:
             self.replica.start()
         wait_until(lambda: "master_link_status:up" in self.replica.says("INFO"), "the replica follows")
@@ -147,7 +147,7 @@ class _Replicated(Single):
 
 
 class Sentinel(_Replicated):
-    """A primary, its replica, and three sentinels with credentials of their own; the service is "main"."""
+    """A primary, its replica, and three sentinels with separate credentials.  The service is named "main"."""
 
     def _start(self):
         self.primary = self.server()
@@ -170,7 +170,7 @@ class Sentinel(_Replicated):
 
 
 class Cluster(_Replicated):
-    """Three primaries, and a replica of the first, which alone is in the URL."""
+    """Three primaries, and a replica of the first.  The URL names only the first primary."""
 
     def _start(self):
         buses = [self.free_port() for _ in range(4)]

@@ -27,5 +27,5 @@ def pasted(script, shell, **options):
 
 
 def typed(language, text):
-    """The text that a reader pastes: a transcript loses its prompts and its output."""
+    """Return the text that a reader pastes: for a transcript, its commands without prompts and output."""
     return text if language == "sh" else "".join(re.findall(r"(?m)^\$ ((?:.*\\\n)*.*\n)", text))

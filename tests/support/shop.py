@@ -1,4 +1,4 @@
-"""examples/shop on real processes: its nodes, and the web process, the worker and the customers of its carts."""
+"""Runs examples/shop on real processes: its nodes, its web process, its worker, and customers who use its carts."""
 
 import http.client
 import json
@@ -30,7 +30,7 @@ CART_EDIT = ("raftplug_carts.py", "KEPT_DAYS = 30", "KEPT_DAYS = 7")  # It chang
 
 
 def install(version, target, *edits):
-    """Install a release with pip, apart from this environment; return its PYTHONPATH.  An edit is (file, old, new)."""
+    """Install a version with pip, outside this environment, and return its PYTHONPATH.  An edit is (file, old, new)."""
     source = shutil.copytree(SHOP / version, target.with_suffix(".source"))
     for name, old, new in edits:
         text = (source / name).read_text()
@@ -42,7 +42,7 @@ def install(version, target, *edits):
 
 
 class Nodes:
-    """A release is an interpreter and its environment; a shop is a result of `install`."""
+    """The shop's nodes.  A `release` is an interpreter and its environment; a `shop` comes from `install`."""
 
     def __init__(self, cluster, *options):
         self.cluster, self.options, self.ports = cluster, options, dict(zip(IDS, free_ports(3), strict=True))
@@ -89,12 +89,12 @@ class Nodes:
 
 
 class Storefront(ExitStack):
-    """Customers who repeat each request with its Idempotency-Key until it is answered, and the processes for them.
+    """The web process, the worker, and customers who repeat each request with its Idempotency-Key until it is answered.
 
     Args:
-        nodes: run the groups shop and carts.
-        shop: what the web process and the worker import.
-        stride: the checkouts between two faults.
+        nodes: the nodes, which run the groups shop and carts.
+        shop: the PYTHONPATH of the web process and the worker.
+        stride: the number of checkouts between two faults.
     """
 
     def __init__(self, nodes, shop, stride):
@@ -180,7 +180,7 @@ class Storefront(ExitStack):
         self.wait(lambda: len(self.checkouts) >= goal and self.mail.stat().st_size > size, "more confirmed checkouts")
 
     def kill(self, *names):
-        """Kill any of the web process, the worker and the nodes at once, and start them again as they were."""
+        """Kill the named processes (web, worker or nodes) simultaneously, and restart them with the same code."""
         self.counts.update(f"kills of {'nodes' if name in IDS else name}" for name in names)
         ids, others = [name for name in names if name in IDS], [name for name in names if name not in IDS]
         self.cluster.kill(*others)

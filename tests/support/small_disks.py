@@ -1,4 +1,4 @@
-"""A budget of bytes for each data directory, beyond which its files cannot be created, written, synced or renamed."""
+"""Simulates small disks: beyond a data directory's byte budget, creating, writing, syncing or renaming a file fails."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ _BLOCK = 4096
 
 
 class SmallDisks(contextlib.ExitStack):
-    """A context manager for the directories in `root`, by name.
+    """A context manager that limits the directories in `root`.  Its methods take a directory's name.
 
     Args:
-        is_quota: the error is EDQUOT, and the file system reports plenty of free space.
+        is_quota: if True, the error is EDQUOT, and the file system reports plenty of free space.
     """
 
     def __init__(self, root: Path, seed: int = 0, is_quota: bool = False) -> None:
@@ -29,7 +29,7 @@ class SmallDisks(contextlib.ExitStack):
         self._budgets: dict[str, int] = {}
 
     def leave(self, name: str, free: int) -> None:
-        """Other files fill or free the disk, until so many bytes are left."""
+        """Leave `free` bytes on a disk, as if other files had filled or freed it."""
         self._budgets[name] = self.used(name) + free
 
     def used(self, name: str) -> int:
@@ -43,7 +43,7 @@ class SmallDisks(contextlib.ExitStack):
         return max(0, self._budgets[name] - self.used(name)) if name in self._budgets else PLENTY
 
     def _name_of(self, directory) -> str | None:
-        """Of a path or a descriptor."""
+        """Return the name of the limited directory that a path or descriptor refers to, or None."""
         found = os.stat(directory)
         return next((name for name in self._budgets if os.path.samestat(found, os.stat(self.root / name))), None)
 

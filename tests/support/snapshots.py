@@ -12,7 +12,7 @@ from raftplug.storage.interface import (
 
 
 def snapshot_of(index: int, term: int, check: int, data: bytes, slot: int = 0, size: int = 4) -> dict[str, Any]:
-    """What a write says that makes `data` the snapshot, in pieces of `size`."""
+    """Return the arguments of a `Write` that stores `data` as the snapshot, in pieces of `size` bytes."""
     parts = [data[at : at + size] for at in range(0, len(data), size)]
     digest = hashlib.blake2b(data, digest_size=32).digest()
     return {

@@ -1,4 +1,4 @@
-"""Random statements on a tracked state and on an untracked one."""
+"""Generates random Python statements, and runs them on a tracked state and on an untracked one."""
 
 import bisect
 import copy
@@ -121,7 +121,7 @@ def outcome(subject, code):
 
 
 def played(codes, snapshot=None):
-    """What a replica shows after each call, and its last snapshot."""
+    """Run the statements on a replica.  Return what is observable after each call, and the last snapshot."""
     subject = Tracked() if snapshot is None else restored(Tracked, snapshot)
     machine = driven(subject)
     shown = [(outcome(subject, code), state(subject), machine.take_effects(), machine.take_changes()) for code in codes]

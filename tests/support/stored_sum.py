@@ -1,4 +1,4 @@
-"""A state machine that keeps a sum in SQLite, in its own directory, and a plugin with faulty relatives of it."""
+"""A state machine that keeps a sum in an SQLite file in its directory, variants of it, and a plugin that offers it."""
 
 import os
 import sqlite3

@@ -1,4 +1,4 @@
-"""A minimal loop, a record of started threads, and a process that cannot start any."""
+"""A minimal event loop on a `LoopThread`, and context managers that record or prevent thread starts."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ PATIENCE_S = 30.0
 
 
 class Loop:
-    """A loop that makes turns until it is stopped; what is queued is run as its own job."""
+    """A loop that iterates until it is stopped.  Each iteration passes one of `jobs` to `LoopThread.execute`."""
 
     def __init__(
         self, end: Callable[[BaseException | None], None] = lambda error: None, patience_s: float = 0.01
@@ -66,7 +66,7 @@ def assert_(condition: bool) -> None:
 
 @contextmanager
 def threads_started(also_by=()):
-    """The names of the threads that this one starts, or those `also_by`.  Nodes start and end theirs at any time."""
+    """Yield the names of the threads started by this thread or by `also_by`.  Nodes may start others at any time."""
     original, starters, names = threading.Thread.start, {threading.current_thread(), *also_by}, []
 
     def start(thread):
@@ -80,7 +80,7 @@ def threads_started(also_by=()):
 
 @contextmanager
 def no_threads(most: int | None = None) -> Iterator[list[str]]:
-    """raftplug can start no thread, or only `most` more; gives the names of those that it wanted."""
+    """Let raftplug start no thread, or only `most` more.  Yield the names of the threads that it tries to start."""
     original, wanted, started = threading.Thread.start, list[str](), list[str]()
 
     def start(thread: threading.Thread) -> None:

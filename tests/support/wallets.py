@@ -142,7 +142,7 @@ class Bank(ExitStack):
         wait_until(has_served, "more transfers")
 
     def kill(self):
-        """Kill the leader, any node or all; they return with the code that they had."""
+        """Kill the leader, a random node or all nodes, and restart them with the same code."""
         ids = self.random.choice(([self.cluster.leader()], [self.random.choice(IDS)], IDS))
         self.counts["kills"] += len(ids)
         self.nodes.crash(*ids)
@@ -165,7 +165,7 @@ class Bank(ExitStack):
                 self.kill()
 
     def edit(self):
-        """Try an edit on a canary, and deploy it, correct it or take it back.  Return what was done."""
+        """Try an edit on a canary, then deploy it, correct it or roll it back.  Return which of these was done."""
         draft, ids = self.draft.edited(self.random), self.random.sample(IDS, 3)
         way = self.random.choice(["correction", "rollback", *["rolling", "at once"] * 2 * (not draft.is_failing)])
         self.restart(ids[:1], THIS_RELEASE, code := self.install(draft))
@@ -184,7 +184,7 @@ class Bank(ExitStack):
         return way
 
     def check(self):
-        """End the load.  On each replica, each wallet has what the answered transfers left, and the same attributes."""
+        """End the load.  Check that all replicas have the acknowledged transfers' balances, and equal attributes."""
         self.done.set()
         for each in self.threads:
             each.result()

@@ -1,4 +1,4 @@
-"""Three whole nodes and clients in one thread, on a clock that only the test moves: no sleep, no socket, no disk."""
+"""`World`: three whole nodes and their clients in one thread, on a virtual clock, with no sleeps, sockets or disks."""
 
 from __future__ import annotations
 
@@ -49,16 +49,16 @@ class Counter(StateMachine):
 
 
 class World:
-    """A clock, a network, and three nodes whose disks complete at once or when the test says so.
+    """A clock, a network, and three nodes whose disk writes complete immediately, or when the test runs them.
 
     Args:
-        groups: the groups of each node; where a method takes none, the first is meant.
+        groups: the groups that each node runs.  Methods use the first unless they are given another.
 
     Attributes:
-        now: the time, µs.
+        now: the time, in µs.
         cut: the nodes and clients whose frames are lost.
-        stuck: of each node in it, the commits that wait for the test to call them.
-        machines: each node's, of the first group.
+        stuck: by node, the disk commits that wait for the test to call them.  Add a node to hold its commits.
+        machines: each node's state machine for the first group.
         events: the hooks that were called, with their arguments.
     """
 
@@ -94,19 +94,19 @@ class World:
     def _drop(self, source: Any, target: Any, message: bytes) -> bool:
         return source in self.cut or target in self.cut
 
-    # -- processes and their directories ---------------------------------------------------------------------------
+    # -- nodes and their data directories --------------------------------------------------------------------------
 
     def make(self, id: str, voters: Sequence[str] = (), witnesses: Sequence[str] = ()) -> None:
-        """Give the node a new data directory: one that was founded, or, without voters, one to join with."""
+        """Give a node a new data directory: a bootstrapped one, or without `voters` one for joining a group."""
         self.rows[id] = MemoryRows()
         self.storages[id] = RecordStorage(self.rows[id], id, cluster=self.uuid, bootstrap=True)
         configuration = self.core.Configuration(voters, witnesses=witnesses)
         self.storages[id].create_all(self.names, codec.encode(configuration.plain()))
 
     def boot(self, id: str, **options: Any) -> None:
-        """Run a node on its storage as it is, in the place of the one that runs.
+        """Start a node on its current storage object, replacing the node if it is running.
 
-        Options are those of `NodeLoop` and `Executors`.
+        The options are those of `NodeLoop` and `Executors`.
         """
         machines = {name: self.machine() for name in self.names}
         self.machines[id] = machines[self.names[0]]
@@ -136,21 +136,21 @@ class World:
         self.nodes[id] = NodeLoop(**{**given, **options})
 
     def restart(self, id: str, rows: MemoryRows | None = None, **options: Any) -> None:
-        """Another process opens the node's directory, or is started on other rows; options are those of `NodeLoop`."""
+        """Reopen a node's data directory, or `rows` in its place, as a new process would.  `options` go to `boot`."""
         if rows is not None:
             self.rows[id] = rows
         self.storages[id] = RecordStorage(self.rows[id], id, cluster=self.uuid)
         self.boot(id, **options)
 
     def copy(self, id: str) -> MemoryRows:
-        """The directory of a node as it is now."""
+        """Return a copy of a node's data directory."""
         copied, rows = MemoryRows(), self.rows[id]
         places = [(table, name) for table in TABLES for name in ("", *self.names)]
         copied.apply([Put(*place, number, value) for place in places for number, value in rows.scan(*place)])
         return copied
 
     def client(self, id: str = "~client", **options: Any) -> ClientLoop:
-        """A client, which is the only one that has turns from now on."""
+        """Create a client.  From now on, `run` drives only this client."""
         client = make_loop(
             cluster=MemoryCluster(self.hub, id),
             own_id=id,
@@ -203,18 +203,18 @@ class World:
         return self.driver(id, group).raft
 
     def count(self, id: str, kind: int) -> int:
-        """How many entries of this kind a node's log has."""
+        """Return the number of entries of this kind in a node's log."""
         log = self.raft(id).log
         return sum(log.kind_at(index) == kind for index in range(log.base_index + 1, log.last_index + 1))
 
     def leader(self, group: str | None = None) -> str | None:
-        """The leader of the highest term, of the nodes that are not cut off."""
+        """Return the leader with the highest term among the nodes that are not cut off, or None."""
         carrying = [id for id, node in self.nodes.items() if (group or self.names[0]) in node.drivers]
         leading = [id for id in carrying if self.raft(id, group).role == LEADER and id not in self.cut]
         return max(leading, key=lambda id: self.raft(id, group).term) if leading else None
 
     def elect(self) -> str:
-        """Wait until every group has a leader that knows the cluster's id; returns the first group's."""
+        """Wait until every group has a leader that knows the cluster's id, and return the first group's leader."""
 
         def leads(group: str) -> bool:
             leader = self.leader(group)
