@@ -546,7 +546,7 @@ def test_peers_suite_fails_outside_a_source_checkout(tmp_path: Path) -> None:
     command, environment = [sys.executable, "-m", "raftplug", "bench"], {**os.environ, "PYTHONPATH": str(tmp_path)}
     options = ("--only", "peers")
     done = subprocess.run([*command, *options], cwd="/", env=environment, capture_output=True, text=True, check=False)
-    refused(done, 1, "only in a checkout")
+    refused(done, 1, "needs a checkout")
 
 
 def _mentioning(text: str) -> list[int]:

@@ -480,7 +480,7 @@ def test_demo_loses_no_writes_and_leaves_no_processes_or_files(demo: Demo) -> No
     ("number", "moment", "code"),
     [
         (signal.SIGINT, "three nodes", 130),
-        (signal.SIGINT, "is killed with SIGKILL", 130),
+        (signal.SIGINT, "killing .* with SIGKILL", 130),
         (signal.SIGTERM, "YCSB-A", 143),
     ],
 )
@@ -597,7 +597,7 @@ def test_demo_on_an_external_redis_does_not_kill_it_or_touch_other_keys(demo: De
 def test_interrupted_demo_deletes_its_redis_keys_including_those_of_a_killed_node(demo: Demo) -> None:
     with EmbeddedServer() as server:
         demo.start("--seconds", "12", "--redis", server.url)
-        demo.wait_for("the others go on")
+        demo.wait_for("failover: writes resumed")
         assert demo.process is not None
         demo.process.send_signal(signal.SIGINT)
         assert demo.end()[0] == 130

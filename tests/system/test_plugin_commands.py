@@ -44,7 +44,7 @@ def test_plugins_new_rejects_an_existing_directory_and_a_name_without_the_prefix
 ) -> None:
     monkeypatch.chdir(tmp_path)
     (tmp_path / "raftplug-here").mkdir()
-    for name, text in [("raftplug-here", "exists already"), ("my-counter", "must start with 'raftplug-'")]:
+    for name, text in [("raftplug-here", "already exists"), ("my-counter", "must start with 'raftplug-'")]:
         code, output = new(name, "machine")
         assert (code, text in output) == (2, True), output
     assert [path.name for path in tmp_path.rglob("*")] == ["raftplug-here"]

@@ -119,4 +119,4 @@ def test_examples_come_from_a_function_a_strategy_or_a_list() -> None:
     strategy = st.fixed_dictionaries({"set": st.text(), "after": st.integers(0, 10), "tags": st.just(["a"])})
     for examples in (function, strategy, [{"set": "a", "after": 1, "tags": []}, {"cancel": "a"}]):
         assert next(run(checks(Reminders, examples))).result == PASSED
-    assert next(run(checks(Reminders, ["no transition"]))).why.startswith("no example is accepted")
+    assert next(run(checks(Reminders, ["no transition"]))).why.startswith("every example failed")

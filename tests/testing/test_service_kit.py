@@ -71,12 +71,12 @@ def test_correct_service_passes_every_check(check: Check) -> None:
 @pytest.mark.parametrize(
     ("serve", "number", "why"),
     [
-        (returns, 0, "it ends by itself: it returned"),
-        (raises, 0, "it ends by itself: ValueError: no luck"),
+        (returns, 0, "the service exited on its own: it returned"),
+        (raises, 0, "the service exited on its own: ValueError: no luck"),
         (blocks, 0, "it blocks the event loop for 3 s"),
-        (goes_on, 0, "it goes on for 5 s after it was cancelled"),
-        (listens_for_ever, 0, "it takes connections after it was cancelled"),
-        (ends_without_its_leader, 2, "it ends by itself"),
+        (goes_on, 0, "the service still runs 5 s after it was cancelled"),
+        (listens_for_ever, 0, "it still accepts connections after cancellation"),
+        (ends_without_its_leader, 2, "the service exited on its own"),
     ],
 )
 @pytest.mark.slow

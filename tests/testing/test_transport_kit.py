@@ -173,7 +173,7 @@ def test_plugins_check_warns_if_it_checked_nothing(monkeypatch: pytest.MonkeyPat
     plugin = {"name": "bus", "errors": [], "machines": [], "transports": ["bus"], "services": []}
     monkeypatch.setattr("raftplug.cli.plugins._listing", lambda plugins: [plugin])
     skipped = succeeded(invoke("plugins", "check", "bus"))
-    assert "nothing of bus was checked" in skipped.stderr and "give --url bus://" in skipped.stdout
+    assert "no checks ran for bus" in skipped.stderr and "give --url bus://" in skipped.stdout
 
 
 def test_readme_of_a_generated_transport_does_not_use_the_redis_option(tmp_path: Path) -> None:

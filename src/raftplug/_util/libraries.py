@@ -19,8 +19,8 @@ from raftplug._util.sources import Namespace, loaded
 OWN_PACKAGES: Final = "own_packages"
 """The name of the class attribute that lists additional packages as the class's own code."""
 OWN_CODE_RULE: Final = (
-    "Own code is the top-level packages of a class and its bases, and those in its own_packages; "
-    "all hazards are checked there. In other packages, only clocks and randomness are."
+    "Own code means the top-level packages of the class and its bases, plus those listed in its own_packages. "
+    "It is checked for all known kinds of nondeterminism; other packages, only for clocks and randomness."
 )
 
 _PLUGINS: Final = ("grpc", "http", "kv", "primitives", "queue", "sqlite", "tcp")

@@ -55,8 +55,8 @@ class DurableWrites:
         if run["refused"]:
             share = ceil(100 * run["refused"] / run["count"])
             self.warning = (
-                f"the machine refused {share} % of the last run's transitions ({run['reason']}). They were replicated "
-                "and count as writes; to measure others, give --transition JSON, "
+                f"the state machine refused {share} % of the last run's transitions ({run['reason']}). "
+                "They were replicated and count as writes; to measure others, give --transition JSON, "
                 f"or declare a load that succeeds in {LOAD_METHOD}"
             )
         return float(run["drained_per_s"])

@@ -75,7 +75,7 @@ class Processes:
             code = process.wait()
             self._errors[id].seek(0)
             last = "".join(self._errors[id].read().decode(errors="replace").splitlines()[-1:])
-            raise Unavailable(f"the process {id} ended with {code}: {last}") from None
+            raise Unavailable(f"process {id} exited with code {code}: {last}") from None
         if isinstance(answer, dict) and "error" in answer:
             raise Unavailable(answer["error"])
         return answer
@@ -96,7 +96,7 @@ class Processes:
             if answer["led"]:
                 return answer
             self.leader = self._wait_for_leader()
-        raise Unavailable(f"the leader changed {_TRIES} times under the load")
+        raise Unavailable(f"the leader changed {_TRIES} times during the measurement")
 
     def pids(self) -> dict[str, int]:
         """The pid of each process."""

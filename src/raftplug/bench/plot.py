@@ -91,7 +91,7 @@ _BARS: Final = (
 def check_installed() -> None:
     """Raise Unavailable if matplotlib is not installed."""
     if find_spec("matplotlib") is None:
-        raise Unavailable("pictures need matplotlib: pip install 'matplotlib>=3.8'")
+        raise Unavailable("plotting needs matplotlib: pip install 'matplotlib>=3.8'")
 
 
 def draw(report: Report, file: Path, *, full: bool = True) -> None:

@@ -128,7 +128,7 @@ def caption(machine: Mapping[str, Any]) -> str:
     parts = (
         machine["cpu"],
         f"{machine['cores']} cores" if "cores" in machine else None,
-        f"load {load[0]:.1f} at the start" if load else None,
+        f"load average {load[0]:.1f} at the start" if load else None,
     )
     versions = (
         machine.get("python", "").partition(" (")[0],

@@ -32,16 +32,16 @@ ROWS: Final = {
     "class_calls": Row(_DURABLE, "the same, a Replicated class", "calls/s"),
     "trivial_throughput": Row(_DURABLE, "the same, a trivial machine", "writes/s"),
 }
-_SPREAD: Final = "The cores take turns; the spread covers the middle half of the pairs of turns."
+_SPREAD: Final = "The spread covers the middle 50% of the speed-ups in paired, alternating runs."
 _WHY_THEY_DIFFER: Final = (
-    "Only raftplug is compiled: your machine's code takes as long on either core,",
-    "so the more work it does, the further it falls below the trivial one's speed-up.",
+    "Only raftplug is compiled: your state machine is equally fast on both cores,",
+    "so the more work it does, the lower its speed-up compared with the trivial one.",
 )
 _LEGEND: Final = (
-    "The durable writes are what an application sees. --machine and --url",
+    "Durable writes show what an application can expect. Use --machine and --url to",
     "measure them with your state machine and Redis; --full shows every figure.",
 )
-_LEGEND_OF_OWN: Final = ("The durable writes are what an application sees; --full shows every figure.",)
+_LEGEND_OF_OWN: Final = ("Durable writes show what an application can expect; --full shows every figure.",)
 
 
 class Result(NamedTuple):

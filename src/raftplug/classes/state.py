@@ -353,9 +353,9 @@ class State(Atomic):
             if capture.has_untracked and not self._has_untracked:
                 self._has_untracked = True
                 _logger.warning(
-                    "%s changes its state past the tracking, as heapq and object.__setattr__ do, so raftplug cannot "
-                    "undo those changes: a failed call keeps them, and snapshots pause the calls; use raftplug.heaps "
-                    "and ordinary assignment",
+                    "%s bypasses change tracking, as heapq and object.__setattr__ do, so raftplug cannot undo those "
+                    "changes: a failed call keeps them, and calls pause during snapshots; use raftplug.heaps and "
+                    "ordinary assignment",
                     type_name(self.subject),
                 )
 

@@ -28,10 +28,12 @@ if TYPE_CHECKING:
 _EXAMPLES: Final = 1_000
 _SUITES: Final = ("comparison", "core", "parts", "e2e", "transports", "peers")
 _SPREAD: Final = ("median", "from", "to")
-_NO_PEERS: Final = "level peers is measured only in a checkout of raftplug's repository: run `raftplug bench` there"
-_TWO_KINDS_OF_RATIOS: Final = "These are medians over the pairs of runs; the speed-ups below divide medians."
+_NO_PEERS: Final = "the peers level needs a checkout of raftplug's repository: run `raftplug bench` there"
+_TWO_KINDS_OF_RATIOS: Final = (
+    "These are medians of the ratios of paired runs; the speed-ups below are ratios of medians."
+)
 _ON_FAKEREDIS: Final = (
-    "the durable writes ran over fakeredis, a slow stand-in for Redis: for the speed of production, "
+    "the durable writes ran over fakeredis, a slow stand-in for Redis: to measure production speed, "
     "use redis-server or valkey-server"
 )
 _FILE: Final = click.Path(dir_okay=False, path_type=Path)
@@ -131,10 +133,10 @@ def command(
     from raftplug.bench.record import Report
 
     if plot_file is not None and plot_file.suffix != ".svg":
-        raise click.UsageError(f"--plot writes SVG: name it {plot_file.stem}.svg")
+        raise click.UsageError(f"--plot writes SVG: name the file {plot_file.stem}.svg")
     for file in (json_file, plot_file):
         if file is not None and not file.parent.is_dir():  # Fail before measuring, not after.
-            raise click.UsageError(f"there is no directory for {str(file)!r}")
+            raise click.UsageError(f"cannot write {str(file)!r}: its directory does not exist")
     if plot_file is not None:
         plot.check_installed()
     if machine is None and (transitions or machine_option):
@@ -351,7 +353,7 @@ def _print(report: Report) -> None:
         ]
         output.table(("level", "what", "core", "bytes", "window", *_SPREAD, "unit"), rows)
     if any(record.suite == "e2e" for record in report.records):
-        click.echo("\nLevel e2e runs over Redis; tcp and unix name the kind of socket to it.")
+        click.echo("\nLevel e2e runs over Redis; tcp and unix are the socket types used to connect to Redis.")
     if report.ratios:
         click.echo()
         output.table(

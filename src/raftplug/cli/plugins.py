@@ -83,8 +83,8 @@ def _print_verdict(rows: list[list[str]]) -> None:
         text = f"warning: see the rows above for {', '.join(check for check, _ in warnings)}"
         if any("@raftplug.replicated" in why for _, why in warnings):
             text += (
-                ". A method that changes the state needs @raftplug.replicated; "
-                "a helper that only replicated methods call does not, and is not reported if its name begins with _"
+                ". A method that changes the state needs @raftplug.replicated, unless only replicated methods call it; "
+                "in that case, start its name with _ to silence this warning"
             )
         output.say(text)
     if failures := sum(result == FAILED for _, _, result, _ in rows):
@@ -186,8 +186,8 @@ def check(
             output.say(OWN_CODE_RULE)
         _print_verdict(rows)
     if all(result == "skipped" for _, _, result, _ in rows):
-        reason = "each row says why" if rows else "it has no state machine, transport or service"
-        output.note(f"warning: nothing of {name} was checked: {reason}")
+        reason = "see the reason in each row" if rows else "it has no state machine, transport or service"
+        output.note(f"warning: no checks ran for {name}: {reason}")
     if any(result == "failed" for _, _, result, _ in rows):
         raise click.exceptions.Exit(1)
 

@@ -265,7 +265,7 @@ def test_take_changes_distinguishes_edits_for_which_the_older_take_effects_colli
 def test_a_mutable_object_in_the_class_body_gets_a_warning(caplog):
     row = make_dataclass("Row", [])
     type("Shop", (raftplug.Replicated,), {"types": raftplug.Types(row), "totals": row(), "EMPTY": row()})()
-    assert "Shop.totals is not a part of the state" in caplog.text and "EMPTY" not in caplog.text
+    assert "Shop.totals is not part of the state" in caplog.text and "EMPTY" not in caplog.text
 
 
 def test_concurrent_first_use_of_a_class_and_its_types_is_thread_safe():

@@ -304,7 +304,7 @@ def test_a_record_behaves_as_in_plain_python(case, is_keyed, imported, tmp_path)
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("case", CACHING)
 def test_a_record_with_a_cache_is_refused_with_the_reason(case, imported):
-    with pytest.raises(RaftplugError, match=r"cache .*outlast changes|no part of the state; use @property"):
+    with pytest.raises(RaftplugError, match=r"cache .*outlast changes|not part of the state; use @property"):
         imported(GRID[case] + SHELF).Shelf()
 
 

@@ -477,7 +477,7 @@ def test_an_untracked_dict_loads_from_the_map_that_release_0_3_0_wrote(value):
 def test_untracked_changes_get_one_warning(caplog):
     (subject := Holder()).run("s.items = []")
     subject.run("list.append(s.items, [])")
-    assert snapshot_of(subject) == snapshot_of(subject) and caplog.text.count("past the tracking") == 1
+    assert snapshot_of(subject) == snapshot_of(subject) and caplog.text.count("bypasses change tracking") == 1
 
 
 def test_collector_is_notified_when_the_state_grows_between_snapshots(monkeypatch):

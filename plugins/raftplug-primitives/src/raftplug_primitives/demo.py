@@ -183,17 +183,17 @@ def told(event: Event) -> str:
     """Format an event as a line of text."""
     token = f" with token {event.token}" if event.token else ""
     text = {
-        "holds": f"has the lock{token}, and reads {event.balance}",
+        "holds": f"acquires the lock{token}, and reads balance {event.balance}",
         "paused": "is paused",
-        "wrote": f"writes {event.balance}{token}",
-        "refused": f"goes on, and its write of {event.balance}{token} is refused",
+        "wrote": f"writes balance {event.balance}{token}",
+        "refused": f"resumes, but its write of balance {event.balance}{token} is refused",
     }[event.what]
     return f"{event.at:6.1f} s  {event.worker} {text}"
 
 
 def _outcome(run: Run) -> str:
-    lost = "" if run.balance == 2 else ", since an update is lost"
-    return f"both have added 1, and the balance is {run.balance}{lost}"
+    lost = "" if run.balance == 2 else ": one update was lost"
+    return f"A and B each added 1, and the final balance is {run.balance}{lost}"
 
 
 def demo(url: str | None, svg: Path | None, as_json: bool) -> None:
@@ -205,7 +205,7 @@ def demo(url: str | None, svg: Path | None, as_json: bool) -> None:
     runs = []
     with stage(url) as address:
         for kind, name in KINDS.items():
-            click.echo(f"{name}, which ends after {TTL_S:g} s", err=as_json)
+            click.echo(f"{name}, with a TTL of {TTL_S:g} s", err=as_json)
             for event in play(kind, address):
                 if isinstance(event, Run):
                     runs.append(event)

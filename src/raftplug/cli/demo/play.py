@@ -76,7 +76,7 @@ def command(redis: tuple[str, ...], servers: int, seconds: float, core: str | No
     system.require_posix()
     if seconds < _MIN_DURATION_S:
         raise InvalidArgument(
-            f"--seconds must be from {_MIN_DURATION_S:.0f} to 86400: the kills and recoveries need that long"
+            f"--seconds must be from {_MIN_DURATION_S:.0f} to 86400: the demo needs time to kill and restart processes"
         )
     if redis and servers > 1:
         raise InvalidArgument("--servers starts temporary servers: to use several of your own, repeat --redis")
@@ -85,7 +85,7 @@ def command(redis: tuple[str, ...], servers: int, seconds: float, core: str | No
         try:
             result, in_words = _play(stage, seconds)
         except click.exceptions.Exit:
-            stage.say("told to end: everything is ended and removed")
+            stage.say("interrupted; stopping the processes and removing their files")
             raise
         finally:
             stage.close()
@@ -108,10 +108,10 @@ def _play(stage: Stage, seconds: float) -> tuple[dict[str, Any], str]:
         open_page(page)
     load = stage.begin_load()
     history, keys = load.history, load.keys
-    stage.say(f"{len(keys.names):,} keys of 1 KB are written")
+    stage.say(f"writing {len(keys.names):,} keys with 1 KB values")
     for written in load.insert():
         stage.wait(written.done, RECOVER_S, "a key was not written")
-    stage.say("YCSB-A: half of the operations read, half update")
+    stage.say("starting the YCSB-A workload: 50% reads, 50% updates")
     begun = time.monotonic()
 
     def until(share: float, rest_s: float = 0.0) -> None:
@@ -129,26 +129,26 @@ def _play(stage: Stage, seconds: float) -> tuple[dict[str, Any], str]:
         rate = (load.done() - done) / (time.monotonic() - since)
         p50, p99 = load.recent_ms(marks)
         rates[workers] = {"per_s": round(rate, 1), "p50_ms": _rounded(p50), "p99_ms": _rounded(p99)}
-        stage.say(f"{workers} operations under way: {rate:,.0f} a second, p50 {_rounded(p50)} ms")
+        stage.say(f"{workers} concurrent operations: {rate:,.0f} per second, p50 {_rounded(p50)} ms")
     leader = stage.leader()
-    stage.say(f"the leader, {leader}, is killed with SIGKILL")
+    stage.say(f"killing the leader, {leader}, with SIGKILL")
     origin = time.monotonic()
     stage.kill(leader)
     recovery = history.recovery(origin)
     stage.wait(recovery.done.is_set, RECOVER_S, "no write was acknowledged after the leader had been killed")
     failover_ms = recovery.seconds * 1000.0
-    stage.say(f"the others go on: a write was acknowledged {failover_ms:,.0f} ms after the kill")
+    stage.say(f"failover: writes resumed {failover_ms:,.0f} ms after the kill")
     if stage.server_name.startswith("fakeredis"):
-        stage.say("that took an election timeout: unlike fakeredis, a real Redis shows the closed connection at once")
+        stage.say("failover took an election timeout: unlike Redis, fakeredis does not report closed connections")
     until(0.5, 0.05 * seconds)
     outage = _kill_server(stage, history)
     until(0.7, 0.05 * seconds)
-    stage.say(f"{leader} is started again, on its data directory")
+    stage.say(f"restarting {leader} with its existing data directory")
     stage.run(leader)
     until(1.0)
     load.stop()
-    stage.wait(lambda: load.join(0.0), 40.0, "operations of the load did not end")
-    stage.say("the load has ended: every acknowledged write is looked for on every node")
+    stage.wait(lambda: load.join(0.0), 40.0, "the demo's reads and writes did not finish")
+    stage.say("load finished; verifying every acknowledged write on all nodes")
     states = stage.states(load)
     verdict = history.judge(states)
     p50, p99 = load.latencies_ms()
@@ -179,16 +179,16 @@ def _kill_server(stage: Stage, history: History) -> dict[str, float]:
     if stage.server is None:
         return {}
     is_last = stage.servers == 1
-    stage.say(f"{'the server' if is_last else 'one of the servers'} ({stage.server_name}) is killed with SIGKILL")
+    stage.say(f"killing {'the Redis server' if is_last else 'one Redis server'} ({stage.server_name}) with SIGKILL")
     origin = time.monotonic()
     stage.server.kill()
     if is_last:
         stage.pause(_DARK_S)
         stage.server.start()
     recovery = history.recovery(origin)
-    stage.say("the server is back, empty, at the same address" if is_last else "it stays down")
+    stage.say("restarted the server at the same address, with no data" if is_last else "leaving that server down")
     stage.wait(recovery.done.is_set, RECOVER_S, "no write was acknowledged after the server had been killed")
-    how = "the nodes go on by themselves," if is_last else "a new write was acknowledged"
+    how = "the nodes reconnected automatically: writes resumed" if is_last else "a new write was acknowledged"
     stage.say(f"{how} {recovery.seconds * 1000.0:,.0f} ms after the kill")
     return {} if is_last else {"server_loss_ms": round(recovery.seconds * 1000.0, 1)}
 
@@ -201,22 +201,26 @@ def _in_words(result: dict[str, Any], history: History, verdict: Verdict, keys: 
     """The result as text."""
     equal = "hold exactly the same" if verdict.equal else "DIFFER in their"
     latency = result["latency_ms"]
-    server = "The server was killed, too, and came back empty." if result["server_kills"] else "Your server was not."
+    server = (
+        "The server was also killed, and restarted with no data."
+        if result["server_kills"]
+        else "Your server was not killed."
+    )
     if "server_loss_ms" in result:
-        server = f"A server was killed for good: the next write took {result['server_loss_ms']:,.0f} ms."
+        server = f"One server was killed and left down: the next write took {result['server_loss_ms']:,.0f} ms."
     lines = [
         "",
         f"{result['acknowledged']:,} writes acknowledged, {result['lost']:,} lost, {result['duplicated']:,} executed "
         f"twice; {result['reads']:,} reads, {result['stale_reads']:,} stale; "
         f"the {result['nodes']} nodes {equal} {keys:,} keys.",
-        f"The leader was killed: writes went on after {result['failover_ms'][0]:,.0f} ms. {server}",
-        f"{result['throughput_per_s']:,.0f} operations a second, outages included, on the {result['core']} core over "
+        f"The leader was killed: writes resumed after {result['failover_ms'][0]:,.0f} ms. {server}",
+        f"{result['throughput_per_s']:,.0f} operations per second, outages included, on the {result['core']} core over "
         f"{result['server']}; p50 {latency['p50']} ms, p99 {latency['p99']} ms.",
     ]
     if history.unknown or history.refused:
         lines.append(
             f"{history.unknown:,} writes ended with an unknown outcome and {history.refused:,} were refused: "
-            "the former may be there, the latter must not."
+            "unknown writes may have been applied, but refused writes must not be."
         )
     return "\n".join(lines)
 

@@ -93,7 +93,7 @@ class Stage:
         else:
             self.server_name = self._look_at_server()
         self.say(f"server: {self.server_name} at {' and '.join(map(_without_password, self._urls))}")
-        self.say(f"three nodes: {', '.join(NODES)}")
+        self.say(f"starting three nodes: {', '.join(NODES)}")
         for node in NODES:
             self.run(node, "--bootstrap")
         for _ in range(_CLIENTS):
@@ -230,7 +230,7 @@ class Stage:
         for node, process in self._nodes.started.items():
             if process.poll() is not None and node not in self._killed:
                 words = self._nodes.last_line(node)
-                raise Unavailable(f"node {node} ended by itself, with exit code {process.returncode}: {words}")
+                raise Unavailable(f"node {node} exited unexpectedly with code {process.returncode}: {words}")
         self._screen.show(self._status, self._killed, self.load)
         time.sleep(_TICK_S)
 
@@ -255,7 +255,7 @@ class Stage:
     def _complaints(self) -> str:
         """Summarize the problems that the nodes report, or else how many nodes respond, for an error message."""
         found = {problem for row in self._rows() for problem in row["problems"] or []}
-        return "; ".join(sorted(found)) or f"{len(self._rows())} of {len(NODES)} nodes answer"
+        return "; ".join(sorted(found)) or f"{len(self._rows())} of {len(NODES)} nodes respond"
 
     # ------------------------------------------------------- a user's server
 

@@ -22,7 +22,9 @@ def page_urls(nodes: Sequence[str]) -> dict[str, str]:
     try:
         default().service("http")
     except InvalidArgument as error:
-        raise InvalidArgument(f"{error}; the page needs it: pip install ./plugins/raftplug-http") from None
+        raise InvalidArgument(
+            f"{error}; the status page needs the HTTP plugin: pip install ./plugins/raftplug-http"
+        ) from None
     with contextlib.ExitStack() as held:  # Hold all sockets open together, so that the ports differ.
         ports = [held.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1] for _ in nodes]
     return {node: f"http://127.0.0.1:{port}/" for node, port in zip(nodes, ports, strict=True)}

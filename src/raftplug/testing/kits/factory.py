@@ -55,8 +55,8 @@ class Factory:
             found = getattr(found, name, None)
         if found is not make:
             raise InvalidArgument(
-                f"other processes do not find {short(make)}: give a class or a function at the top level of a module, "
-                "or the name of an installed state machine"
+                f"other processes cannot import {short(make)}: give a class or a function at the top level of a "
+                "module, or the name of an installed state machine"
             )
         return cls(place, options)
 

@@ -144,10 +144,7 @@ class _Kit:
     def _log(self) -> History:
         """The generated log.  Skips the current check if the log ended early or used a clock or random source."""
         if self._written.problem or self._written.sources:
-            raise SkipTest(
-                "an earlier check fails, and what this one compares would differ for that reason: "
-                "correct that one first"
-            )
+            raise SkipTest("depends on an earlier check that failed: fix that failure first")
         return self._written
 
     @cached_property
@@ -169,7 +166,7 @@ class _Kit:
         expected, last = self._expected
         for entry, one, other in zip(self._log.entries[first:], expected[first:], results, strict=True):
             if found := difference(one, other, "the result"):
-                raise CheckFailed(f"{what}: of {shown(entry)} {found}")
+                raise CheckFailed(f"{what}: for {shown(entry)}, {found}")
         if found := difference(last, state, "the state"):
             raise CheckFailed(f"{what}: {found}")
 
@@ -200,19 +197,23 @@ class _Kit:
         ]
         for entry, code, value in results:
             if _is_invalid(code, value):
-                raise CheckFailed(f"{value[1]} (of {shown(entry)})")
+                raise CheckFailed(f"{value[1]} (for {shown(entry)})")
         if all(code == FAILED for _, code, _ in results):
-            raise CheckFailed(f"no example is accepted: {shown(results[0][0])} gives {': '.join(results[0][2])}")
+            raise CheckFailed(f"every example failed: {shown(results[0][0])} raised {': '.join(results[0][2])}")
         raised = Counter(value[0] for _, code, value in results if code == FAILED)
         kinds = "".join(f"; {count} raised {kind}" for kind, count in raised.most_common())
-        return Seen(f"{len(results) - raised.total()} of {len(results)} returned{kinds} (some are wrong on purpose)")
+        return Seen(
+            f"{len(results) - raised.total()} of {len(results)} returned{kinds} (the test includes invalid input)"
+        )
 
     def method(self, name: str) -> Seen:
         return self._seen_by_method[name]
 
     def no_source_is_used(self) -> None:
         if self._written.sources:
-            raise CheckFailed(f"{self._written.sources[0]}: replicas get different values; use the argument `at`")
+            raise CheckFailed(
+                f"{self._written.sources[0]}: replicas would get different values; use the `at` argument of apply_at"
+            )
 
     def other_processes(self) -> None:
         entries = [list(entry) for entry in self._log.entries]
@@ -252,10 +253,8 @@ class _Kit:
             used.replay([*entries[place:], *entries[:place]][:place])
             both = [self._restored(source, place, replica) for replica in (Replica(self._make), used)]
             seen = [[replica.state(self._asked), replica.replay(entries[place:]), replica.state()] for replica in both]
-            if found := difference(seen[0], seen[1], "what is seen"):
-                raise CheckFailed(
-                    f"a snapshot was restored in place of another state, and a part of that state is left: {found}"
-                )
+            if found := difference(seen[0], seen[1], "observed"):
+                raise CheckFailed(f"part of the previous state remains after restoring a snapshot: {found}")
 
     @staticmethod
     def _restored(source: Replica, place: int, replica: Replica) -> Replica:
@@ -273,7 +272,7 @@ class _Kit:
             except InvalidArgument:  # The data changed while it was being encoded.
                 is_same = False
             if not is_same:
-                raise CheckFailed("later transitions change the data of a snapshot: copy each list and dict in it")
+                raise CheckFailed("later transitions modify an existing snapshot: copy each list and dict in it")
 
     def restarts(self) -> None:
         """Check restarts from a directory after `close`, and from a copy taken before `close` to simulate a crash."""
@@ -391,8 +390,7 @@ class _Kit:
             repeated = repeated + 1 if slow.due() == due else 0
             if slow.due() < due:
                 raise CheckFailed(
-                    f"a tick at {due} changes due() from {due} to {slow.due()}: "
-                    "it goes back, which a tick must not cause"
+                    f"a tick at {due} changes due() from {due} to {slow.due()}: a tick must not move due() backwards"
                 )
             if repeated >= _THINGS:
                 raise CheckFailed(
@@ -401,7 +399,7 @@ class _Kit:
         if slow.due() == NEVER and len(deadlines) > _THINGS:  # Check the limit only if no deadline recurs forever.
             replica.tick(deadlines[-1])
             if replica.due() > deadlines[_THINGS]:
-                raise CheckFailed(f"one tick expires more than {_THINGS} things: leave the others to the next one")
+                raise CheckFailed(f"one tick expires more than {_THINGS} items: leave the rest for the next tick")
 
     def _with_many_deadlines(self) -> tuple[Replica, list[Entry]]:
         """Return a replica in which the examples have set as many deadlines as possible, and its log."""
@@ -444,7 +442,7 @@ class _Kit:
                 seen.append(without_places(state))
             if found := difference(seen[0], seen[1], "the state"):
                 raise CheckFailed(
-                    f"after one late tick in place of two {found}; "
+                    f"after one late tick instead of two ticks, {found}; "
                     "the state must not depend on how many ticks there were"
                 )
 

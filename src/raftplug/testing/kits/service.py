@@ -85,12 +85,12 @@ class _Service:
                 if (found := node.leader) is not None and found not in others:
                     return found
             time.sleep(_TURN_S)
-        raise CheckFailed(f"the nodes have no leader within {_TIMEOUT_S:.0f} s")
+        raise CheckFailed(f"the nodes elected no leader within {_TIMEOUT_S:.0f} s")
 
     def start(self) -> None:
         """Start the service, and wait until it listens."""
         self._running = asyncio.run_coroutine_threadsafe(self._serve_on(), self._loop)
-        self.insist("it does not listen")
+        self.insist("the service did not start listening")
 
     async def _serve_on(self) -> None:
         await self._serve(self.node, "default", self._url)
@@ -103,7 +103,7 @@ class _Service:
             if self._running is None or self._running.done():
                 error = self._running and not self._running.cancelled() and self._running.exception()
                 raise CheckFailed(
-                    f"it ends by itself: {located(error) if error else 'it returned'}; "
+                    f"the service exited on its own: {located(error) if error else 'it returned'}; "
                     "a service must run until it is cancelled"
                 )
             if self.accepts():
@@ -134,12 +134,14 @@ class _Service:
             asyncio.run_coroutine_threadsafe(self._cancel(), self._loop).result(_END_S)
         except TimeoutError:
             raise CheckFailed(
-                f"it goes on for {_END_S:.0f} s after it was cancelled: let CancelledError propagate"
+                f"the service still runs {_END_S:.0f} s after it was cancelled: let CancelledError propagate"
             ) from None
         if urlsplit(self._url).port and self.accepts():
             # Let the loop accept the test connection.  If the loop were closed first, asyncio would warn.
             self._beat()
-            raise CheckFailed("it takes connections after it was cancelled: close its listener in a `finally` block")
+            raise CheckFailed(
+                "it still accepts connections after cancellation: close its listener in a `finally` block"
+            )
 
     @staticmethod
     async def _cancel() -> None:
@@ -175,11 +177,11 @@ def _it_survives_a_change_of_the_leader(service: _Service) -> None:
     service.start()
     leader = service.leader()
     if leader == service.node.id:
-        raise SkipTest("the service's own node has become the leader meanwhile")
+        raise SkipTest("the service's own node became the leader during the check")
     service.three.kill(leader)
     service.leader(leader)
     for _ in range(10):  # The service may notice the new leader later than its node does.
-        service.insist("it takes no connection")
+        service.insist("the service accepted no connection")
         time.sleep(0.1)
     service.cancel()
 

@@ -325,7 +325,7 @@ def _a_wake_ends_a_wait(network: _Network) -> None:
         cluster.wake()
         waiting.join(_TIMEOUT_S / 2)
         if waiting.is_alive():
-            raise CheckFailed("a wait goes on after a wake from another thread: wake() must end wait()")
+            raise CheckFailed("wait() keeps blocking after another thread calls wake(): wake() must end wait()")
 
 
 def _the_directory_shows_the_newest_record_of_each_process(network: _Network) -> None:
@@ -342,7 +342,7 @@ def _the_directory_shows_the_newest_record_of_each_process(network: _Network) ->
         wanted = dict.fromkeys(nodes, number)
         network.until(partial(_are_equal, shown, wanted), "the directory does not show the newest records")
     network.close_one(nodes["n1"])
-    network.until(partial(_are_equal, shown, {"n2": 2}), "the record of a closed process does not go")
+    network.until(partial(_are_equal, shown, {"n2": 2}), "the record of a closed process is not removed")
 
 
 def _a_complete_directory_lacks_no_record(network: _Network) -> Seen | None:
@@ -363,8 +363,8 @@ def _a_complete_directory_lacks_no_record(network: _Network) -> Seen | None:
             return True
         if is_complete:
             raise CheckFailed(
-                "directory_is_complete() is True while directory() lacks a running node, so a new node could found a "
-                "second cluster: implement it, and return False until all records have been read once"
+                "directory_is_complete() is True while directory() lacks a running node, so a new node could "
+                "bootstrap a second cluster: implement it, and return False until all records have been read once"
             )
         is_announced()  # A transport may learn about a node only from its next announcement.
         return False

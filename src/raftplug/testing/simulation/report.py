@@ -10,18 +10,18 @@ from raftplug._base.ids import Id
 from raftplug.testing import linearizability
 
 PATHS = {
-    "fast_turn": "a turn takes the fast path to its end",
-    "full_turn": "a turn takes the general path",
-    "commit_in_loop": "the loop's thread commits",
-    "commit_in_thread": "the storage's thread commits",
-    "job_in_loop": "the loop's thread runs a state machine",
+    "fast_turn": "a loop iteration runs entirely on the fast path",
+    "full_turn": "a loop iteration takes the general path",
+    "commit_in_loop": "the loop thread commits a write to storage",
+    "commit_in_thread": "the storage thread commits a write to storage",
+    "job_in_loop": "the loop thread runs a state machine",
     "job_in_thread": "a slow state machine runs in its own thread",
-    "handover_in_commit": "another thread takes over the loop during a commit",
-    "handover_in_job": "another thread takes over the loop during a job of a state machine",
-    "pause_in_turn": "the loop's thread is suspended inside a turn",
+    "handover_in_commit": "another thread takes over the loop during a slow storage commit",
+    "handover_in_job": "another thread takes over the loop during a slow state machine call",
+    "pause_in_turn": "the loop thread is suspended in the middle of an iteration",
     "journal_commit": "the journal encodes and writes a transaction",
-    "tail_commit": "the compiled tail encodes a transaction",
-    "journal_reopened": "a node starts on the journal files that a crash left",
+    "tail_commit": "the journal's compiled fast path encodes a transaction",
+    "journal_reopened": "a node starts with the journal files left by a crash",
 }
 
 

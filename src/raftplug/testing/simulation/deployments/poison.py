@@ -27,7 +27,7 @@ POISON_FAULTS: Final = {
     "poison_all": "a write fails on every replica",
     "poison_some": "a write always fails on some replicas",
     "poison_once": "a write fails once on some or all replicas",
-    "poison_power": "only the leader executes and acknowledges a write, loses power, and then fails at it too",
+    "poison_power": "only the leader executes and acknowledges a write; it loses power, then fails to replay the write",
     "poison_disk": "only the leader executes and acknowledges a write, and rejoins with an empty disk",
     "poison_removal": "only the leader executes and acknowledges a write, while its own removal is uncommitted",
 }
