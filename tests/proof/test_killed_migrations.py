@@ -57,7 +57,7 @@ def test_archive_replay_corrects_a_wrong_migrate_after_the_old_code_has_replayed
     rollout.deposit().result()
     rollout.stop()
     assert "would run before their migrate" in replay("New", ACCEPT).stderr
-    assert "use its correction" in replay("Old", None).stderr
+    assert "use a corrected version" in replay("Old", None).stderr
     corrected = replay("New", ACCEPT)
     assert corrected.exit_code == 0, corrected.stderr
     assert rollout.statement_in(tmp_path / "right.backup") == [3, [0, 1, 2]]

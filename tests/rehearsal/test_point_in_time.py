@@ -176,7 +176,7 @@ def test_restore_picks_its_own_clusters_archive_and_rejects_another_clusters_for
     assert pair.restore().exit_code == 0
     shutil.rmtree(ours)
     for group in "ab":
-        assert "is of another cluster" in pair.refusal("--group", group, name="other")
+        assert "is from another cluster" in pair.refusal("--group", group, name="other")
 
 
 @pytest.mark.slow
@@ -195,7 +195,7 @@ def test_restore_fails_if_needed_entries_are_in_a_compressed_or_nested_archive_f
     path = site.rearchive()[site.entries[-1].index]
     os.renames(path, site.archive / hidden.format(os.path.relpath(path, site.archive)))
     result = site.restore()
-    assert result.exit_code == 1 and "goes on after entry" in result.stderr
+    assert result.exit_code == 1 and "continues after entry" in result.stderr
     result = site.restore("--before", site.entry("three").index)
     assert "is not read" in result.stderr and site.state(result) == ["one", "two"]
     result = site.restore("--before", site.entries[-1].index, name="last")  # It needs none of the hidden entries.
@@ -207,7 +207,7 @@ def test_idle_group_can_be_restored_to_a_time_that_only_another_group_has_reache
     *_, last = ArchiveReader([pair.archive]).entries(pair.cluster, "b")
     assert f"use --before {last.index + 1};" in pair.refusal("--group", "b", "--before", "2200-01-01")
     result = pair.restore("--group", "b", "--before", shown_time(pair.entry("late").time_us))
-    assert f"up to entry {last.index} " in result.stdout and "if they were idle: b" in result.stderr
+    assert f"up to entry {last.index} " in result.stdout and "archive is incomplete: b" in result.stderr
 
 
 class Salted(Ledger):

@@ -153,7 +153,7 @@ def test_finish_requires_the_granted_code_for_entries_after_the_last_seal():
     check = begun((3, Seal(Act.GRANT, OTHER)), (8, Seal(Act.REVOKE, OWN)))
     check.finish(FIRST)
     check.finish(8)
-    with pytest.raises(NotReproduced, match="it decided entry 7"):
+    with pytest.raises(NotReproduced, match="that code determined the outcome of entry 7"):
         check.finish(7)
 
 

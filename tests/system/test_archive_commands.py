@@ -202,7 +202,7 @@ def test_restore_does_not_replay_an_archive_that_may_belong_to_another_cluster(t
     History().archive(tmp_path, (21, 40), cluster=THEIRS)
     backup = History().backup(tmp_path / "backup", 20, cluster=b"")
     words = "restore", backup, "--archive", tmp_path, "--id", "n1", "--peers", "n1", "--data-dir", tmp_path / "n1"
-    assert "may be of another cluster" in run(*words).stderr
+    assert "may be from another cluster" in run(*words).stderr
     History().archive(tmp_path, (1, 20))
     assert "up to entry 20 " in succeeded(run(*words)).stdout
 

@@ -192,7 +192,7 @@ def test_invalid_membership_changes_are_rejected_with_a_one_line_error(three: Cl
     refused(three.run("members remove", "n9"), 2, "n9", "not a member")
     refused(three.run("members promote", "n9"), 2, "n9", "not a learner")
     refused(three.run("members transfer", "n9"), 2, "n9", "not a voter")
-    refused(three.run("members demote", "n9"), 2, "n9", "no member")
+    refused(three.run("members demote", "n9"), 2, "n9", "not a member")
     refused(three.run("members replace", "n9", "n5"), 2, "n9", "not a voter")
     refused(three.run("members replace", "n9", "n9"), 2, "n9", "not a member")
     refused(three.run("members add", "n2", "--learner"), 2, "n2", "demote")

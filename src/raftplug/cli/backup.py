@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from raftplug.client.groups import Placement
 
 _QUIET_S: Final = 3.0  # Wait this long for a leader before saying so; longer than an ordinary election.
-_WITHOUT_LEADER: Final = "see `raftplug status`, or back up a survivor with --stale"
+_WITHOUT_LEADER: Final = "see `raftplug status`, or use --stale to back up from a node that is still running"
 _STATUS_S: Final = 3.0
 
 
@@ -88,7 +88,7 @@ def command(
     if not groups:
         groups = cluster.existing(placement, "the backup lacks") if id is None else list(placement)
         if id is None and (own := configured_group()) is not None and own not in placement:
-            raise Unavailable(f"no node of the configured group {own!r} was found, only of: {listed(groups)}")
+            raise Unavailable(f"no node of the configured group {own!r} was found; groups found: {listed(groups)}")
     done: list[dict[str, Any]] = []
     archive = Archive(result_stream.binary() if streams else file, len(groups), overwrite=force)
     # On SIGTERM, clean up the unfinished file.  A stream has no such file, and a clean exit could block on its reader.
@@ -131,7 +131,8 @@ def _show_records(file: str, outcomes: dict[str, bool], as_json: bool) -> None:
         click.echo(f"{file}: recorded by {listed(recorded)}")
     if others:
         click.echo(
-            f"{file}: not recorded by {listed(others)}: a leader must answer, and have max_backup_age_ms or an archive"
+            f"{file}: not recorded by {listed(others)}: a group records backups only if its leader responds and has "
+            "max_backup_age_ms set or keeps an archive"
         )
     if not outcomes:
         click.echo(f"{file}: not recorded, because of --stale or --no-record")

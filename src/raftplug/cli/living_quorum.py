@@ -18,8 +18,8 @@ _TIMEOUT_S: Final = 3.0  # Applies to discovering the nodes, and to each group t
 _MAX_ASKED: Final = 4
 _REFUSAL: Final = (
     "nothing was changed: group {group!r} still has a quorum ({nodes} answered), and a recovery would replace it and "
-    "lose its newer writes. Start this node as usual; if its directory is damaged, let it join on an empty one. To "
-    "recover all the same, stop those nodes first, or pass --force"
+    "lose its newer writes. Start this node as usual; if its data directory is damaged, let it join with an empty one. "
+    "To recover anyway, stop those nodes first, or pass --force"
 )
 
 
@@ -48,7 +48,7 @@ def refuse_beside(groups: Sequence[str], **given: Any) -> None:
         )
         if not url:
             raise InvalidArgument(
-                "no transport is configured on which to look for running members; name it with --redis"
+                "cannot look for running members, because no transport is configured; specify one with --redis"
             )
         # Search clusters of every name.  The configured name may differ from the one in the data directory, and would
         # then hide the cluster that is being recovered.

@@ -38,7 +38,7 @@ class MemberChanges:
         elif (lacking := self._not_run_by(id)) is None:
             if len({frozenset(_ids(each) - {str(id)}) for each in self._members().values()}) > 1:
                 text = f"{id} is not running, and the groups have different members"
-                output.note(f"{text}: it is added to all of them; --group selects some")
+                output.note(f"{text}: it is added to all of them; use --group to select specific groups")
         elif not (groups := [group for group in groups if group not in lacking]):
             raise InvalidArgument(
                 f"{id} runs none of the groups {listed(self._groups)}: add them to its configuration, and restart it"
@@ -62,7 +62,7 @@ class MemberChanges:
 
         found = self._concerned(find)
         if not any(str(id) in _ids(members) for members in found.values()):
-            output.note(f"{id} had already left {listed(found)}: the members stay as they are")
+            output.note(f"{id} had already left {listed(found)}: the membership is unchanged")
         return self._change(found, "remove", id)
 
     def replace(self, old: Id, new: Id) -> dict[str, Roles]:
@@ -133,7 +133,7 @@ class MemberChanges:
         """Warn or raise if node `id` does not run all the groups that it is about to join, unless --force is given."""
         new = {group for group, members in groups.items() if str(id) not in _ids(members)}
         if new and not self._force and (lacking := new.intersection(self._not_run_by(id) or ())):
-            text = f"{id} does not run {listed(lacking)}: restart it with that in its configuration"
+            text = f"{id} does not run {listed(lacking)}: update its configuration and restart it"
             if not self._are_named and len(self._groups) > 1:  # The change would complete in only some groups.
                 raise InvalidArgument(f"{text}, name other groups with --group, or use --force")
             output.note(text)

@@ -207,11 +207,11 @@ _WHAT_IS_LOST: Final = """\
 This makes {id} the only voter of every group in {data_dir}, using only the data in that directory:
 - Any write stored only on the lost nodes is lost, even if it was acknowledged.
 - Uncommitted entries in this node's log become committed.
-Use the node with the longest log: compare them with `raftplug verify` or `raftplug status`.
+Use the node with the longest log: compare the nodes with `raftplug verify` or `raftplug status`.
 """
 _REPLACE_OTHERS: Final = """\
-The other old nodes must never run again beside it: start new ones on new directories, with --auto-join.
-Keep the old directories until all groups are served with their data.
+The other old nodes must never run again alongside this one: start new nodes with --auto-join and new data directories.
+Keep the old data directories until the recovered cluster serves every group with its data.
 """
 _WAS_REMOVED: Final = """\
 warning: {id} was removed from its cluster, or never finished joining it, and lacks all later writes.
@@ -283,7 +283,9 @@ def recover(id: Id, data_dir: Path, unsafe: bool, force: bool, as_json: bool, **
             if each["acknowledged"] > each["last"]:
                 text = f"entries {each['last'] + 1:,} to {each['acknowledged']:,} of group {each['group']} are lost"
                 click.echo(f"{text}: this node had acknowledged them, and its disk was damaged", err=True)
-        click.echo("once it runs, run `raftplug backup`: earlier backups belong to the old cluster", err=True)
+        click.echo(
+            "once the node is running, run `raftplug backup`: earlier backups belong to the old cluster", err=True
+        )
         click.echo(f"{id} is the only voter now: start it as before")
 
 

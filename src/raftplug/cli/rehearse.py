@@ -155,8 +155,8 @@ def plugin_of(backup: Backup) -> str:
     name = recorded(backup)
     if name is None or not name.plugin or is_import_path(name.plugin):  # Never import a module named by a backup.
         raise InvalidArgument(
-            f"the backup names no plugin for group {backup.group!r}: give --group {backup.group}=MACHINE, with an "
-            f"installed state machine or MODULE:{name or 'CLASS'}"
+            f"the backup names no plugin for group {backup.group!r}: give --group {backup.group}=MACHINE, where "
+            f"MACHINE is an installed state machine or MODULE:{name or 'CLASS'}"
         )
     return name.plugin
 
@@ -183,7 +183,7 @@ def _show(reports: list[Report]) -> None:
         for key, error in islice(each.failures.items(), _MAX_SHOWN):
             output.note(f"object {key!r}: {error}")
         if each.failed_objects > _MAX_SHOWN:
-            output.note(f"and {each.failed_objects - _MAX_SHOWN:,} more; --json names {len(each.failures):,}")
+            output.note(f"and {each.failed_objects - _MAX_SHOWN:,} more; --json lists {len(each.failures):,}")
         _show_other_obstacles(each)
 
 
@@ -249,7 +249,7 @@ def _example(change: Change | Field) -> str:
 def _unchecked_lines(report: Report) -> Iterator[str]:
     """Yield the items that the user must review, since a code change can break them without changing stored values."""
     if report.renamed_parameters:
-        yield "Renamed parameters, which get old callers' values (if those mean something else, rename the method):"
+        yield "Renamed parameters (these receive old callers' arguments; if the meaning changed, rename the method):"
     for method, (old, new) in report.renamed_parameters.items():
         yield f"  {method}({', '.join(old)}) -> {method}({', '.join(new)})"
     if report.timers:
@@ -258,7 +258,10 @@ def _unchecked_lines(report: Report) -> Iterator[str]:
         yield from _timer_lines(timers, is_keyed=report.objects is not None)
     for heading, names in [
         ("Types not checked, for lack of an annotation:", report.unannotated),
-        ("Not stored in some objects, which follow every edit of the default (assign it in migrate):", report.unstored),
+        (
+            "Not stored in some objects, so changing the default changes their value (assign it in migrate):",
+            report.unstored,
+        ),
     ]:
         if names:
             yield heading

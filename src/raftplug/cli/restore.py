@@ -130,7 +130,9 @@ def command(
 
     sources = [sys.stdin.buffer if file == "-" else file for file in files]
     if not archives and (before is not None or machine or pairs or save or any(only.values())):
-        raise InvalidArgument("--before, --save and the choice of a machine apply to a replay: add --archive DIR")
+        raise InvalidArgument(
+            "--before, --save and state machine options apply only when replaying an archive: add --archive DIR"
+        )
     point = None if before is None else parse_point(before)
     reached = {}
     with ExitStack() as stack:
@@ -184,10 +186,12 @@ def command(
             click.echo(f"{data_dir}: node {id} of {members}, group {each['group']} up to entry {each['index']}{when}")
         if archives and len(peers) > 1:
             others = (
-                f"restore {shlex.quote(save)} without --archive" if save else "the replay must reach the same entries"
+                f"restore {shlex.quote(save)} without --archive"
+                if save
+                else "the replay must reach the same entries (or replay once with --save, and restore that file there)"
             )
             click.echo(f"on the other hosts, {others}")
-        click.echo("once the cluster runs, run `raftplug backup`: earlier backups belong to the old cluster")
+        click.echo("once the cluster is running, run `raftplug backup`: earlier backups belong to the old cluster")
         click.echo(f"start it: {_start_command(id, data_dir, machines)}")
 
 

@@ -191,7 +191,7 @@ class Admin:
                 return members
             if self._clock.monotonic() >= until:
                 raise Unconfirmed(
-                    f"{id} has not caught up yet, and becomes a voter when it has. If the id is mistyped, run "
+                    f"{id} has not caught up yet; it will become a voter once it does. If the id is mistyped, run "
                     f"`raftplug members remove {id}`. Otherwise check that the node is running"
                 )
             self._clock.sleep(_POLL_S)
@@ -224,7 +224,7 @@ class Admin:
             after = {role: [id for id in ids if id not in gone[role]] for role, ids in added.items()}
             return {**after, "voters": [*after["voters"], new]}
         self.wait_for_voter(new, self._left(until))
-        with may_take_effect(f"{new} votes, but {old} is not removed yet: repeat the call"):
+        with may_take_effect(f"{new} is now a voter, but {old} is not removed yet: repeat the call"):
             return self.change_members("remove", old, timeout=self._left(until), force=force)
 
     def transfer_leadership(self, to: Id | None = None, timeout: float | None = 10.0) -> Id:

@@ -328,7 +328,9 @@ class Backup:
             raise MalformedMessage(f"{self.path} is not a raftplug backup{hint}")
         _, version, length = _HEAD.unpack(fixed)
         if version not in (_VERSION, _VERSION_FOLLOWED):
-            raise MalformedMessage(f"{self.path} is a backup of version {version}, this raftplug reads 1 and 2")
+            raise MalformedMessage(
+                f"{self.path} is a backup of version {version}, but this raftplug reads only versions 1 and 2"
+            )
         data = self._file.read(min(length, _HEAD_BYTES))
         if self._file.read(_DIGEST_BYTES) != _digest(fixed + data):
             raise MalformedMessage(f"{self.path} is damaged: its header fails its checksum")

@@ -130,7 +130,7 @@ def checked_directory(data_dir: str | os.PathLike[str], id: Id, voters: Sequence
     system.require_posix()
     if check_id(id) not in voters or len(set(voters)) != len(voters):
         raise InvalidArgument(
-            f"name every node of the new cluster once in peers=, {id!r} among them. Use the same peers= on every host, "
+            f"name every node of the new cluster once in peers=, including {id!r}. Use the same peers= on every host, "
             "and repeat the restore on hosts that were restored with another list: each list makes a separate cluster"
         )
     directory = path_of(data_dir)

@@ -89,9 +89,13 @@ def mark(record: GroupOutcomes, log: Any, index: int, force: bool = False) -> No
     if index <= max(record.last, log.base_index):
         raise InvalidArgument(f"this node has executed entry {index}, so it cannot be skipped")
     if index > log.last_index:
-        raise InvalidArgument(f"the log ends at entry {log.last_index}: start the node, so that it gets entry {index}")
+        raise InvalidArgument(
+            f"the log ends at entry {log.last_index}: start the node so that it receives entry {index}"
+        )
     if log.kind_at(index) not in (TRANSITION, SESSION_TRANSITION):
-        raise InvalidArgument(f"entry {index} is not a transition, so it cannot be skipped: correct the state machine")
+        raise InvalidArgument(
+            f"entry {index} is not a transition, so it cannot be skipped: fix the state machine's code"
+        )
     # If the record is incomplete, only `record.stop` proves how far execution got.  It names the entries that the state
     # machine was applying when it stopped.
     has_stopped_before = record.stop is not None and record.stop.first <= index

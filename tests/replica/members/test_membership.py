@@ -51,7 +51,7 @@ def test_a_plan_changes_what_the_action_says_and_nothing_else(
     ("action", "members", "text"),
     [
         ("learn", ["a"], "a voter: demote it"),
-        ("demote", ["stranger"], "no member"),
+        ("demote", ["stranger"], "not a member"),
         ("promote", ["stranger"], "not a learner"),
         ("witness", ["a"], "cannot become a witness"),
         ("add", ["w"], "cannot become a witness, nor cease to be one"),

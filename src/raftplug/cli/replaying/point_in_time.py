@@ -132,9 +132,9 @@ class PointInTime:
             shares_a_group = any(span.backup.group in archive.groups(other) for span in self.spans)
             if other not in own and shares_a_group and reaches(archive, other, backup_us):
                 self._warn(
-                    f"cluster {other.hex()} has later entries than the backup, and this restore lacks them: it follows "
-                    f"cluster {min(own).hex()}. If a restore or a recovery has replaced that one, this is the "
-                    f"abandoned history: use a backup of the cluster that served last"
+                    f"cluster {other.hex()} has later entries than the backup, and this restore lacks them: it replays "
+                    f"cluster {min(own).hex()}. If a restore or a recovery has replaced the latter, you are "
+                    f"restoring abandoned history: use a backup of the cluster that served most recently"
                 )
 
     def _check_group_end(self, span: Span, archive: ArchiveReader, unread: Sequence[ArchiveFile]) -> None:
@@ -142,7 +142,7 @@ class PointInTime:
         group = span.backup.group
         for file in unread:
             if (file.cluster, file.group) == (span.cluster, group) and file.last > span.target:
-                raise ArchiveError(f"group {group!r} goes on after entry {span.target}, but {about_unread([file])}")
+                raise ArchiveError(f"group {group!r} continues after entry {span.target}, but {about_unread([file])}")
         # Only a warning: after an erasure, an idle group's archive folder stays empty.
         if all(file.last < span.target for file in archive.files(span.cluster, group)):
             self._warn(f"the archive of group {group} does not reach the backup, so any later writes to it are missing")
@@ -165,14 +165,14 @@ class PointInTime:
             raise InvalidArgument(
                 f"{point} is beyond the archive's end, which is entry {newest.target} of group "
                 f"{newest.backup.group!r} at {shown_time(newest.time_us)}: if nothing was written since, {remedy}; "
-                "otherwise have running nodes archive their newest entries with `raftplug snapshot`, and check that "
+                "otherwise run `raftplug snapshot` to make running nodes archive their newest entries, and check that "
                 "this copy of the archive is complete"
             )
         if short:  # Only warn: an idle group logs nothing, and must not block restoring the others.
             groups = listed(span.backup.group for span in short)
             self._warn(
-                f"the archive of these groups ends before {point}, which loses writes if this copy of the archive is "
-                f"incomplete, and none if they were idle: {groups}"
+                f"the archive of these groups ends before {point}, which is harmless if they were idle, but loses "
+                f"writes if this copy of the archive is incomplete: {groups}"
             )
 
     def replay(self) -> None:
@@ -298,7 +298,7 @@ class PointInTime:
         with os_errors(self._progress_path, "written"):
             os.makedirs(os.path.dirname(self._progress_path), 0o700, exist_ok=True)
         self.write(self._progress_path)
-        return f" The replay will go on from {self._progress_path}."
+        return f" The replay will resume from {self._progress_path}."
 
     def remove_progress(self) -> None:
         """Remove the progress file, if there is one."""
@@ -322,10 +322,10 @@ def _explanation(stop: NotReproduced, replayer: Replayer, span: Span) -> str:
     if replayer.check.precedes_migration:
         text += " Leave out accept_changed_outcomes for that run: these methods would run before their migrate."
     elif not replayer.check.is_own(stop.code):
-        text += " If that code made the mistake, use its correction instead, and set accept_changed_outcomes."
+        text += " If that code made the mistake, use a corrected version instead, and set accept_changed_outcomes."
     if span.waived > replayer.check.confirmed:
         text += (
             f" The group gave up earlier outcomes at entry {span.waived}; if no code gets past it, start from a newer "
             "backup."
         )
-    return f"{text} To end before the entries in question, use --before {replayer.check.confirmed + 1}."
+    return f"{text} To stop before these entries, use --before {replayer.check.confirmed + 1}."

@@ -160,7 +160,11 @@ class SealCheck:
             if self._shows_state(own, seal, tracks_changes):
                 self.doubt = None
             elif not self.is_own(seal.code):
-                self._suspect(seal.code, f"it decided {entries}, and no digest shows that other code has that state")
+                self._suspect(
+                    seal.code,
+                    f"that code determined the outcome of {entries}, and no digest proves that other code reaches the "
+                    "same state",
+                )
             self.trail.accept(sealed.index, sealed.results, sealed.orders)
         if self.doubt is None:
             self.precedes_migration = False
@@ -196,7 +200,11 @@ class SealCheck:
         `changed` is the index of the last entry that changed that state.
         """
         if changed > self.trail.verified and not self.is_own(author := self.author(changed)):
-            self._suspect(author, f"it decided entry {changed}, and the archive ends before the seal of that entry")
+            self._suspect(
+                author,
+                f"that code determined the outcome of entry {changed}, and the archive ends before the seal that "
+                "records this outcome",
+            )
         self._refuse_doubt()
 
     def _suspect(self, code: Code, text: str) -> None:

@@ -65,15 +65,15 @@ class Span:
             raise ArchiveError("the archive is empty: name the nodes' archive_dir, or restore without --archive")
         if not cluster:
             raise ArchiveError(
-                f"the archive may be of another cluster: {self.backup.path} has no cluster id, and no single cluster "
+                f"the archive may be from another cluster: {self.backup.path} has no cluster id, and no single cluster "
                 f"here has its entry {self.target} of group {group!r}; name the folder of the backup's own cluster, "
                 "or use a newer backup if that entry was pruned"
             )
         if cluster not in found:
             raise ArchiveError(
-                f"the archive is of another cluster ({', '.join(each.hex() for each in found)}) than "
+                f"the archive is from another cluster ({', '.join(each.hex() for each in found)}) than "
                 f"{self.backup.path} ({cluster.hex()}): a restore or a recovery begins a new cluster, so "
-                "use a backup and an archive of the same one"
+                "use a backup and an archive from the same cluster"
             )
         if group not in self._archive.groups(cluster):
             raise ArchiveError(

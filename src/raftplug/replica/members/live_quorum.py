@@ -86,5 +86,5 @@ def _refusal_text(target: Configuration, healthy: set[Id], fault: str) -> str:
     faulty = [str(id) for id in target.voters if id not in healthy]
     return (
         f"refused, because the voters {listed(map(str, target.voters))} would have no working quorum: "
-        f"{listed(faulty) or 'a present voter'} {fault}. Repair or remove that member first, or give force=True"
+        f"{listed(faulty) or 'a current voter'} {fault}. Repair or remove that member first, or give force=True"
     )

@@ -76,7 +76,7 @@ def plan(now: Configuration, action: Action, members: Sequence[Id]) -> Configura
                 "remove it, then add it with a new data directory"
             )
         elif (action == Action.LEARN and member in voters) or (action == Action.DEMOTE and not is_member):
-            fault = "a voter: demote it" if is_member else "no member"
+            fault = "a voter: demote it" if is_member else "not a member"
             raise InvalidArgument(f"{member!r} is {fault}")
         elif action in (Action.LEARN, Action.DEMOTE):
             voters.discard(member)
