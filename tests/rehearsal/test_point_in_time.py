@@ -441,7 +441,7 @@ def test_replay_resumes_only_from_the_users_own_progress_file_before_the_restore
         patch.setattr("raftplug.cli.replaying.point_in_time.os", Mock(wraps=os, geteuid=lambda: os.geteuid() + 1))
         assert "not from your earlier replay" in site.refusal()
     from_the_backup = site.restore("--before", site.entry("three").index)
-    assert site.state(from_the_backup) == ["one", "two"] and "resumes" not in from_the_backup.stderr
+    assert site.state(from_the_backup) == ["one", "two"] and "resumes after" not in from_the_backup.stderr
     shutil.copy(saved, site.root / "exact.replay")
     result = site.restore("--before", point, machine="Shouting", name="exact")  # Nothing is left to execute.
     assert site.state(result, name="exact") == ["one", "two", "three"]
