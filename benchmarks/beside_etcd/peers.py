@@ -168,7 +168,10 @@ def _load_of(members: Processes, seconds: float) -> Callable[[int], dict[str, fl
 
 
 def _polling(members: Processes, seconds: float) -> Callable[[int], dict[str, float]]:
-    """Like `_load_of`, for processes that poll.  Only during a run do they poll every millisecond, tuned for it."""
+    """Like `_load_of`, for processes that poll.
+
+    Only during a run do they poll every millisecond, with the best configuration for its window.
+    """
     load = _load_of(members, seconds)
 
     def pace(pause_s: float, window: int) -> None:

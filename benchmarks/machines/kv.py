@@ -4,8 +4,8 @@ python benchmarks/machines/kv.py --json FILE
 
 memory      a node with 1,000,000 keys of 12 bytes and values of 8, on each core: bytes per key, also during a
             snapshot; seconds for the snapshot and for the digest of a restored state
-watchers    10,000 watches on one node: seconds until all have seen a put, if each watches a separate key, and if all
-            watch the same key
+watchers    10,000 watches on one node: seconds until all have seen their put, with a separate key and put for each
+            watch, and with one put to a shared key
 mirror      a lookup in a mirror of 1,000 keys, and in a mirror of a `Replicated` class's read, alternating with a
             redis-py GET on loopback: nanoseconds, and how many lookups take as long as one GET
 """

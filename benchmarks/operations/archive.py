@@ -1,4 +1,4 @@
-"""Compares the put rate, and the nodes' CPU time per put, with and without `archive_dir`.
+"""Measures the put rate and the nodes' CPU time per put with `archive_dir`, divided by those without it.
 
     python benchmarks/operations/archive.py [--pairs N] [--turn SECONDS] [--json FILE]
 

@@ -1,4 +1,4 @@
-"""Compares the put rate with an encrypting cluster key to the rate with a signing key.
+"""Measures the put rate with an encrypting cluster key, divided by the rate with a signing key.
 
     python benchmarks/operations/encryption.py [--pairs N] [--turn SECONDS] [--client-key] [--json FILE]
 
