@@ -93,7 +93,7 @@ def test_none_infinity_and_huge_timeouts_mean_no_limit(value: Any) -> None:
 
 
 @pytest.mark.parametrize("value", TIMES, ids=lambda value: type(value).__name__)
-def test_seconds_accepts_any_real_number_type(value: Any) -> None:
+def test_timeout_argument_accepts_any_real_number_type(value: Any) -> None:
     number = arguments.seconds(value)
     assert number == (3.0 if isinstance(value, Index) else float(value))
     assert core.ends_at(7, value) == 7 + int(number * 1e6)
@@ -107,17 +107,17 @@ def test_timeout_checks_reject_non_numbers_nan_and_negative_values(value: Any) -
 
 
 @pytest.mark.parametrize("value", NEGATIVE, ids=repr)
-def test_seconds_with_past_true_treats_a_negative_timeout_as_zero(value: Any) -> None:
+def test_negative_timeout_counts_as_zero_where_past_deadlines_are_allowed(value: Any) -> None:
     assert arguments.seconds(value, past=True) == 0
 
 
 @pytest.mark.parametrize("value", [-1, 11, 5.0, True, "5", None, math.nan, math.inf, sys.maxsize, 10**400, Raises()])
-def test_whole_rejects_non_integers_and_out_of_range_values(value: Any) -> None:
+def test_whole_number_check_rejects_non_integers_and_out_of_range_values(value: Any) -> None:
     with pytest.raises(InvalidArgument, match="x must be a whole number from 0 to 10"):
         arguments.whole(value, "x", 0, 10)
 
 
-def test_whole_accepts_an_object_that_implements_index() -> None:
+def test_whole_number_check_accepts_an_object_that_implements_index() -> None:
     assert arguments.whole(Index(), "x", 0, 10) == 3
 
 

@@ -26,7 +26,7 @@ class Echo(raftplug.StateMachine):
 
 
 @pytest.mark.parametrize("through_node", [False, True])
-def test_propose_many_warns_once_about_one_transition_and_proposes_its_parts(through_node, caplog):
+def test_propose_many_warns_once_if_given_a_string_bytes_or_mapping_instead_of_a_list(through_node, caplog):
     with VirtualCluster(Echo) as cluster:
         target = cluster.nodes["n1"] if through_node else cluster.client
         assert target.propose_many(iter(["ab"])) == ["ab"]
@@ -36,7 +36,7 @@ def test_propose_many_warns_once_about_one_transition_and_proposes_its_parts(thr
             assert caplog.text.count(f"propose_many is a {type(given).__name__} object, so each {part} counts") == 1
 
 
-def test_stored_as_warns_about_a_string_of_examples(caplog):
+def test_stored_as_warns_if_examples_is_a_string_instead_of_a_list(caplog):
     class Ratio(Fraction):
         pass
 
@@ -44,7 +44,7 @@ def test_stored_as_warns_about_a_string_of_examples(caplog):
     assert "examples= of StoredAs is a str object" in caplog.text
 
 
-def test_node_processes_warns_about_a_string_of_ids(caplog):
+def test_node_processes_warns_if_ids_is_a_string_instead_of_a_list(caplog):
     NodeProcesses("kv", "n1")
     assert "ids= of NodeProcesses is a str object" in caplog.text
 
@@ -56,7 +56,7 @@ def test_node_processes_starts_every_id_of_an_iterator():
         assert list(cluster.nodes) == ["a", "b"]
 
 
-def test_simulation_takes_one_fault_by_name_and_warns_about_unknown_ones(caplog):
+def test_simulation_treats_a_string_as_one_fault_name_and_warns_about_unknown_names(caplog):
     assert Simulation(1, faults="crash").report.chosen == ("crash",)
     assert "unknown faults" not in caplog.text
     assert Simulation(1, faults=["drop", "crsh"]).report.chosen == ("drop",)
@@ -64,22 +64,22 @@ def test_simulation_takes_one_fault_by_name_and_warns_about_unknown_ones(caplog)
 
 
 @pytest.mark.parametrize("options", [lambda: "listen, key", lambda: iter(["key", "listen"])])
-def test_urls_parse_matches_whole_option_names_in_any_order(options):
+def test_url_parser_rejects_an_option_that_is_only_a_prefix_of_a_known_one(options):
     assert urls.parse("tcp://h?listen=a&key=b", options=options()).options == {"listen": "a", "key": "b"}
     with pytest.raises(InvalidArgument, match="unknown option 'list'; did you mean 'listen'"):
         urls.parse("tcp://h?list=a", options=options())
 
 
-def test_suggestion_takes_a_string_of_names():
+def test_did_you_mean_suggestion_treats_a_string_as_a_single_candidate():
     assert reading.suggestion("lisen", "listen") == "did you mean 'listen'?"
 
 
-def test_one_text_is_one_problem():
+def test_problem_given_as_a_string_is_not_split_into_characters():
     assert problems.coded("transport", "no route") == ["no route"]
     assert problems.columns("")["problems"] == []
 
 
-def test_plugin_commands_omit_one_taken_name():
+def test_plugin_command_filter_treats_a_string_as_one_reserved_name():
     class Plugin:
         @raftplug.hookimpl
         def raftplug_commands(self):
@@ -97,7 +97,7 @@ def test_emit_table_prints_the_values_of_a_mapping(row, capsys):
 
 
 @pytest.mark.parametrize(("listed", "warns"), [(json, True), (["enum", json], True), (["json"], False)])
-def test_a_module_object_in_own_packages_causes_a_warning(listed, warns, caplog):
+def test_own_packages_warns_if_given_a_module_object_instead_of_its_name(listed, warns, caplog):
     class Shop(raftplug.Replicated):
         own_packages = listed
 

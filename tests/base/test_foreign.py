@@ -92,7 +92,7 @@ def test_any_exception_is_described_by_bounded_text_that_encodes_as_utf_8(
     assert str(TransitionFailed(name, text))
 
 
-def test_text_of_propagates_an_exception_from_str_only_if_passes_accepts_it() -> None:
+def test_describing_an_object_reraises_an_error_from_its_str_only_if_the_caller_allows_it() -> None:
     with pytest.raises(MemoryError):
         foreign.text_of(_raising(MemoryError()), passes=lambda raised: isinstance(raised, MemoryError))
     text = foreign.text_of(_raising(ValueError()), passes=lambda raised: isinstance(raised, MemoryError))

@@ -25,7 +25,7 @@ texts = st.text("aZ09 :/?#[]@&=%+,é€", max_size=8)
     st.sampled_from(["\n", "\r\n", "\r"]),
     st.sampled_from([("", "utf-8"), ("\ufeff", "utf-8"), ("\ufeff", "utf-16-le"), ("\ufeff", "utf-16-be")]),
 )
-def test_lines_do_not_depend_on_encoding_or_line_endings(written, end, form):
+def test_line_reader_returns_the_same_lines_for_any_supported_encoding_and_line_ending(written, end, form):
     data = (form[0] + end.join(written)).encode(form[1])
     expected = [(number, line.rstrip()) for number, line in enumerate(written, 1) if line.strip()]
     assert list(reading.lines(io.BytesIO(data), "input", max_line_bytes=200)) == expected
@@ -90,7 +90,7 @@ def test_base64_may_be_wrapped_or_url_safe(data):
 @pytest.mark.slow
 @seeded
 @given(st.text("019._e+-msKb µ٣", max_size=8))
-def test_duration_size_and_integer_return_a_non_negative_value_or_raise_invalid_argument(text):
+def test_duration_size_and_integer_parsers_return_a_non_negative_value_or_raise_invalid_argument(text):
     for read in (reading.duration, reading.size, reading.integer):
         with contextlib.suppress(InvalidArgument):
             assert read(text) >= 0

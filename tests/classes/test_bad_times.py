@@ -77,7 +77,7 @@ def test_unknown_time_zone_or_bad_timestamp_fails_only_its_call_and_changes_noth
 
 
 @pytest.mark.parametrize("call", BAD_CALLS.values(), ids=BAD_CALLS)
-def test_the_result_of_a_bad_time_is_the_same_with_and_without_tzdata(call, directory):
+def test_invalid_time_zone_or_timestamp_gives_the_same_error_with_and_without_tzdata(call, directory):
     profile = Driven(Profile, directory)
     with without_tzdata():
         expected = failure_of(profile.call, "ann", *call)
@@ -85,7 +85,7 @@ def test_the_result_of_a_bad_time_is_the_same_with_and_without_tzdata(call, dire
 
 
 @pytest.mark.parametrize("call", [BAD_CALLS["zone"], BAD_CALLS["nanoseconds"]])
-def test_a_bad_time_in_a_timer_fails_only_that_timer(call, directory):
+def test_invalid_time_zone_or_timestamp_in_a_timer_fails_only_that_timer(call, directory):
     profile = Driven(Profile, directory)
     profile.call("ann", "later", *call)
     profile.call("ann", "later", "keep", 1)
@@ -94,7 +94,7 @@ def test_a_bad_time_in_a_timer_fails_only_that_timer(call, directory):
 
 
 @pytest.mark.parametrize("call", [BAD_CALLS["zone"], BAD_CALLS["nanoseconds"]])
-def test_a_bad_time_in_migrate_fails_only_the_migration(call, directory):
+def test_invalid_time_zone_or_timestamp_in_migrate_raises_migration_failed(call, directory):
     method, argument = call
 
     class Migrating(Profile):
@@ -164,13 +164,13 @@ def while_disk_is_full(function, *arguments):
         (while_disk_is_full, datetime.fromtimestamp, NANOSECONDS, UTC),
     ],
 )
-def test_any_other_oserror_still_stops_the_replica(call):
+def test_oserror_not_caused_by_an_invalid_time_zone_or_timestamp_stops_the_replica(call):
     with pytest.raises((OSError, ZoneInfoNotFoundError)):
         failure_of(*call)
 
 
 @pytest.mark.parametrize("name", [UNKNOWN_ZONE, "Canada", "x" * 300, "x/" * 3000 + "y", "zone.tab", "", ["UTC"]])
-def test_the_manuals_validation_rejects_any_unknown_zone(name, tmp_path, monkeypatch):
+def test_validation_example_in_the_manual_rejects_every_unknown_time_zone(name, tmp_path, monkeypatch):
     (source,) = re.findall(r"(?s)```python\n([^`]*available_timezones.*?)```", (DOCS / "replicated.md").read_text())
     (tmp_path / "validating_profile.py").write_text(source)
     monkeypatch.syspath_prepend(tmp_path)

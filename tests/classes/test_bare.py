@@ -55,11 +55,11 @@ def example(random: Random) -> list[Any]:
 @pytest.mark.slow
 @pytest.mark.sim
 @pytest.mark.parametrize("check", checks(Stock, example, [["count", "a"], ["count", "b"]]), ids=str)
-def test_bare_class_passes_the_machine_contract_checks(check: Check) -> None:
+def test_class_without_the_replicated_base_passes_the_machine_contract_checks(check: Check) -> None:
     check()
 
 
-def test_proxy_of_a_bare_class_writes_and_reads_and_survives_a_leader_kill(three: ThreeNodes) -> None:
+def test_proxy_of_a_class_without_the_replicated_base_keeps_working_after_a_leader_kill(three: ThreeNodes) -> None:
     stock = raftplug.proxy(Stock, three.client)
     assert [stock.add("apples", 3), stock.add(count=2, name="apples"), stock.add("pears")] == [3, 5, 1]
     assert stock.count("apples") == 5
@@ -240,7 +240,7 @@ def test_an_assignment_through_a_proxy_is_refused():
 
 
 @pytest.mark.slow
-def test_bare_class_gets_one_warning_that_recommends_the_replicated_base_class(caplog):
+def test_class_without_the_replicated_base_gets_one_warning_that_recommends_it(caplog):
     kind = counter(1)
     Member(kind), Member(kind)
     assert caplog.text.count("derive it from raftplug.Replicated") == 1

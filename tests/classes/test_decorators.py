@@ -143,7 +143,7 @@ def test_decorator_above_replicated_works_or_the_error_explains_the_order(decora
 
 
 @each_decorator
-def test_no_decorator_lets_a_query_change_the_state_of_a_bare_class(decorator, more, works_above):
+def test_query_cannot_run_a_decorated_write_method_of_a_class_without_the_replicated_base(decorator, more, works_above):
     subject = counter(above(decorator), object)()
     if "add" in getattr(subject, bare.NAMES):
         assert subject.apply_transition(["add", 2]) == 2 + more
@@ -156,7 +156,7 @@ def test_no_decorator_lets_a_query_change_the_state_of_a_bare_class(decorator, m
 @pytest.mark.slow_cases
 @each_decorator
 @pytest.mark.parametrize("side", [above, below])
-def test_no_decorator_hides_a_clock_from_the_scan(decorator, more, works_above, side, caplog):
+def test_determinism_scan_finds_a_clock_call_in_a_decorated_method(decorator, more, works_above, side, caplog):
     if side is above and not works_above:
         return
     try:
@@ -177,7 +177,7 @@ def test_no_decorator_hides_a_clock_from_the_scan(decorator, more, works_above, 
 @pytest.mark.slow
 @each_decorator
 @pytest.mark.parametrize("side", [above, below])
-def test_no_decorator_hides_an_edit_from_the_fingerprint(decorator, more, works_above, side):
+def test_editing_a_decorated_method_changes_the_code_fingerprint(decorator, more, works_above, side):
     def fingerprint(step):
         text = f"class Typed(Replicated):\n @decorate\n def add(self, n):\n  self.count = n + {step}\n"
         names = {"__name__": "typed_in", "Replicated": Replicated, "decorate": side(decorator)}

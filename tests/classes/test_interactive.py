@@ -72,7 +72,7 @@ def new_node(machine, tmp_path):
     return raftplug.Node("a", peers=["a"], url=url, data_dir=tmp_path / "a", state_machine=machine, bootstrap=True)
 
 
-def test_proxy_repr_and_attribute_errors_are_helpful_without_a_running_node(module, tmp_path):
+def test_proxy_repr_names_the_class_and_group_without_a_running_node(module, tmp_path):
     kind = module.Counter
     node = new_node(kind(), tmp_path)
     objects = raftplug.objects(kind, node, group="g")
@@ -129,7 +129,7 @@ def test_mocking_or_profiling_a_method_is_not_treated_as_a_class_reload(module):
 
 
 @pytest.mark.slow
-def test_old_proxy_accepts_methods_of_a_reloaded_class_but_not_its_new_types_or_names(module):
+def test_proxy_made_before_a_class_reload_advises_a_new_proxy_for_reloaded_types_or_new_methods(module):
     step = module.Step(1)
     with VirtualCluster(raftplug.keyed(module.Counter)) as cluster:
         objects = raftplug.objects(module.Counter, cluster.client)
@@ -143,7 +143,7 @@ def test_old_proxy_accepts_methods_of_a_reloaded_class_but_not_its_new_types_or_
             objects["k"].twice()
 
 
-def test_node_repr_shows_its_status_and_the_node_warns_after_its_class_is_reloaded(module, tmp_path, caplog):
+def test_node_warns_that_it_still_runs_the_old_code_after_its_class_is_reloaded(module, tmp_path, caplog):
     node = new_node(module.Counter(), tmp_path)
     assert repr(node) == "<Node 'a' of group 'default': not started>"
     with node:

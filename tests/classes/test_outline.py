@@ -40,7 +40,7 @@ class Stub(raftplug.Replicated):
         ("Price", 1, "set", "cents", False),
     ],
 )
-def test_only_subclasses_edits_and_stubs_are_related_classes(names, version, methods, attributes, is_related):
+def test_proxy_class_matches_the_group_class_only_as_a_subclass_edited_version_or_stub(names, version, methods, attributes, is_related):
     wallet = Outline(["Wallet", "Base"], 1, ["add", "clear"], ["cents"])
     other = Outline(names.split(), version, methods.split(), attributes.split())
     assert wallet.is_related_to(other) == other.is_related_to(wallet) == is_related
@@ -77,7 +77,7 @@ class SlowReads:
         return done
 
 
-def test_writes_waiting_for_the_class_check_keep_their_order_and_fail_independently():
+def test_async_writes_keep_their_order_when_the_lookup_of_the_group_class_fails_for_some():
     client = SlowReads()
 
     async def write():
@@ -109,7 +109,7 @@ class Alarm(raftplug.Replicated):
 
 
 @pytest.mark.slow
-def test_discard_timer_works_through_the_outbox_of_an_unrelated_class():
+def test_discard_timer_works_even_if_the_client_uses_a_different_class_than_the_group():
     with raftplug.testing.VirtualCluster(raftplug.keyed(Alarm)) as cluster:
         raftplug.objects(Alarm, cluster.client)["a"].set()
         outbox = raftplug.outbox(raftplug.objects(Cart, cluster.client))
@@ -118,7 +118,7 @@ def test_discard_timer_works_through_the_outbox_of_an_unrelated_class():
 
 
 @pytest.mark.slow
-def test_writes_through_objects_of_an_unrelated_class_are_rejected_and_change_nothing():
+def test_writes_are_rejected_if_the_client_uses_a_class_unrelated_to_that_of_the_group():
     with ThreeNodes(raftplug.keyed(Wallet)) as three:
         raftplug.objects(Stub, three.client)["a"].add(5)
         carts = raftplug.objects(Cart, three.client)

@@ -110,7 +110,7 @@ def test_replicated_class_passes_the_machine_contract_checks_without_examples(ch
 
 
 @pytest.mark.slow_cases
-def test_proxy_round_trips_typed_values_and_allows_methods_named_query_or_digest(store):
+def test_proxy_round_trips_typed_arguments_and_results(store):
     tea = Item("tea", Decimal("1.50"), [(1, 2)])
     assert store.add(tea, color=Color.BLUE)[1] == store.query("tea") == tea
     assert "tea" in store.digest() and store.take("tea") == tea and store.query("tea") is None
@@ -216,7 +216,7 @@ def test_an_invalid_class_is_refused_with_the_reason():
 
 
 @pytest.mark.slow
-def test_class_receives_machine_options_and_its_close_method_is_not_called_at_shutdown(caplog):
+def test_replicated_method_named_close_is_not_called_at_node_shutdown(caplog):
     class Limited(raftplug.Replicated):
         def __init__(self, options):
             self.limit = options["limit"]

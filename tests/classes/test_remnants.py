@@ -102,7 +102,7 @@ def test_search_for_a_decimal_fraction_does_not_match_its_integer_part():
     assert not Remnants([b"70000.5"]).are_in(codec.encode(70000))
 
 
-def test_short_number_is_searched_only_as_text_and_the_report_says_so(capsys):
+def test_erasure_check_searches_for_a_short_number_only_as_text_and_says_so(capsys):
     remnants = Remnants([b"65"])
     assert not remnants.are_in(b"Alice")  # As an int, 65 is stored as the byte of "A".
     _show_erasure(Report(1, remnants, {}), ("65", "65536", "alice"), "wallets", as_json=False)

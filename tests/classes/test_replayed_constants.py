@@ -23,7 +23,7 @@ def shop():
     TABLE.clear()
 
 
-def test_constant_with_an_uncopyable_key_fails_calls_only_before_protocol_5(shop):
+def test_reading_a_constant_dict_with_an_uncopyable_key_fails_the_call_only_before_protocol_5(shop):
     TABLE[object()] = 1
     shop._raftplug_machine.effects_for(True, 4)
     with pytest.raises(errors.ReadOnlyState, match="the call changed TABLE"):

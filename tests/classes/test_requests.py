@@ -65,19 +65,19 @@ def test_an_invalid_class_is_refused():
             raftplug.objects(kind, None)
 
 
-def test_a_setter_runs_and_a_replicated_method_may_be_named_migrate():
+def test_replicated_method_named_migrate_can_be_called_like_any_other():
     one = box(migrate=replicated(lambda self, double: setattr(self, "double", double)))
     one.call("", "migrate", 8)
     assert vars(one.machine.subject) == {"value": 4}
 
 
-def test_a_call_cannot_change_an_object_that_another_replica_drives():
+def test_call_that_changes_the_object_of_another_state_machine_raises_read_only_state():
     other = box().machine.subject
     with pytest.raises(errors.ReadOnlyState):
         box(put=lambda self: other.put(1)).call("", "put")
 
 
-def test_typed_keywords_and_results_round_trip_and_only_a_change_wakes_readers():
+def test_call_wakes_waiting_readers_only_if_it_changes_the_state():
     one = box(idle=replicated(lambda self: None))
     for value in (Decimal(1), 1 << 64):
         plain = one.machine.types.encode(value)
@@ -94,7 +94,7 @@ def test_malformed_request_raises_the_same_value_error_as_in_every_release():
                 send(request)
 
 
-def test_new_group_has_no_message_and_the_sealed_query_waits_for_seals():
+def test_query_for_protocol_3_support_waits_until_the_group_has_it():
     one = box()
     assert (one.apply({calls.RECEIVE: 1}), one.machine.query({calls.SEALED: None})) == (None, True)
     one.machine.effects_for(False)
@@ -112,7 +112,7 @@ def test_call_that_uses_a_new_parameter_raises_upgrade_pending_until_the_upgrade
     assert (one.call("", "put", 1, 2), one.machine.query({calls.VERSION: 2})) == (2, True)
 
 
-def test_state_from_a_bare_class_serves_only_requests_that_bare_members_understand():
+def test_state_stored_without_the_replicated_base_rejects_newer_request_types_before_an_upgrade():
     one = box(spoil=replicated(lambda self: self.put({1}) and None), size=lambda self: len(self.value))
     for data in (["a"], {1: 2}):
         with pytest.raises(ValueError, match="not that of a plain class"):
@@ -133,13 +133,13 @@ def test_calls_before_the_first_tick_see_each_others_changes():
     assert [one.call("", "add") for _ in "12"] == [1, 2]
 
 
-def test_bare_class_keeps_its_create_snapshot_and_a_replicated_close_is_not_a_hook():
+def test_class_without_the_replicated_base_keeps_its_own_create_snapshot():
     members = {"close": replicated(lambda self: None), "create_snapshot": lambda self, index, term: "own"}
     machine = attached(type("Bare", (), members)())
     assert machine.create_snapshot(1, 1) == "own" and not hasattr(machine, "close")
 
 
-def test_bare_class_snapshot_restores_deleted_attributes_and_class_level_lists():
+def test_snapshot_without_the_replicated_base_keeps_attribute_deletions_and_class_level_lists():
     def bare():
         class Bare:
             shared, own = [], []
@@ -168,20 +168,20 @@ def bare_machine(**members):
     return attached(type("Bare", (), {"put": replicated(lambda self, value: value), **members})())
 
 
-def test_bare_class_snapshot_omits_constants_and_works_with_a_replicated_create_snapshot():
+def test_snapshot_of_a_class_without_the_replicated_base_omits_class_constants():
     share = replicated(lambda self: setattr(self, "own", self.NAMES))
     machine = bare_machine(__tags__=[], opaque=[object()], NAMES=["a"], create_snapshot=share)
     machine.apply_transition(["create_snapshot"])
     assert machine.create_snapshot(1, 1).data == {"own": ["a"]} and "__tags__" not in vars(machine.subject)
 
 
-def test_uncopyable_initial_attribute_of_a_bare_class_fails_a_call_with_its_name():
+def test_uncopyable_attribute_of_a_class_without_the_replicated_base_is_named_in_a_type_error():
     machine = bare_machine(__init__=lambda self: setattr(self, "lock", threading.Lock()))
     with pytest.raises(TypeError, match=r"Bare\.lock is"):
         machine.apply_transition(["put", 1])
 
 
-def test_subclass_that_adds_types_or_replicated_methods_keeps_the_adapter_of_its_base():
+def test_subclass_that_adds_types_or_replicated_methods_stays_the_same_kind_of_state_machine():
     typed = attached(type("Typed", (raftplug.StateMachine,), {"types": raftplug.Types()})())
     for base, members in (bare_machine(), {"types": raftplug.Types()}), (typed, {"put": replicated(lambda self: 0)}):
         assert type(attached(type("Derived", (type(base.subject),), members)())).__bases__ == type(base).__bases__
@@ -194,7 +194,7 @@ def test_result_exactly_at_the_size_and_item_limits_is_accepted(monkeypatch):
     assert (one.call("", "put", "ab"), one.read("", "items")) == ("ab", [*"abc"])
 
 
-def test_snapshot_value_of_another_type_shadows_a_class_level_container_of_a_bare_class():
+def test_loading_a_string_in_place_of_a_class_level_list_sets_only_an_instance_attribute():
     machine = bare_machine(shared=[1], kind=classmethod(lambda cls: cls))
     machine.set_snapshot(Snapshot(1, 1, {"shared": "text"}))
     assert (machine.subject.shared, type(machine.subject).shared) == ("text", [1])
@@ -204,7 +204,7 @@ def test_decorator_above_replicated_runs_as_part_of_the_call():
     assert box(put=wraps(Box.put)(lambda self, value: Box.put(self, value + 1))).call("", "put", 1) == 2
 
 
-def test_init_may_assign_class_attributes_and_a_call_may_assign_dunder_names():
+def test_class_attributes_may_be_assigned_in_init_or_if_they_have_dunder_names():
     one = box(
         __init__=lambda self: setattr(type(self), "made", 1), put=lambda self: setattr(type(self), "__doc__", "a")
     )
@@ -212,7 +212,7 @@ def test_init_may_assign_class_attributes_and_a_call_may_assign_dunder_names():
     assert (one.machine.subject.made, one.machine.subject.__doc__) == (1, "a")
 
 
-def test_reads_exclude_replicated_operators_and_the_hooks_of_a_bare_base_class():
+def test_read_methods_exclude_replicated_dunder_methods_and_inherited_state_machine_hooks():
     members = {"__len__": replicated(lambda self: 0), "unbound": lambda: 0}
     one = Driven(type("Box", (type(bare_machine().subject), raftplug.Replicated), members))
     assert [*one.machine.state.definition.reads] == ["unbound"]
@@ -225,13 +225,13 @@ def test_class_version_is_not_stored_even_if_a_method_assigns_an_attribute_named
     assert vars(box(put=put, version=2).machine.subject) == {"value": 0}
 
 
-def test_classes_named_in_a_method_of_a_declared_class_are_declared_except_for_exception():
+def test_class_used_in_a_method_of_a_declared_type_is_declared_automatically():
     helper = type("Helper", (), {"make": lambda self: (Pair(1), Exception)})
     one = box(types=raftplug.Types(helper), put=lambda self: self.value.make())
     assert [*one.machine.types.classes()] == ["Helper", "Pair"]
 
 
-def test_read_without_seals_returns_a_declared_iterable_object_without_iterating_it():
+def test_read_before_protocol_3_returns_a_declared_iterable_object_without_iterating_it():
     @dataclass
     class Cursor:
         at: Fraction

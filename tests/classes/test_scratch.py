@@ -81,7 +81,7 @@ def counter(decorate, base=Replicated):
 @each_side
 @each_lock
 @pytest.mark.parametrize("is_keyed", [False, True])
-def test_lock_added_by_a_decorator_is_not_stored_and_a_restart_changes_no_checksum(side, decorator, is_keyed, tmp_path):
+def test_lock_that_a_decorator_adds_to_the_instance_does_not_become_replicated_state(side, decorator, is_keyed, tmp_path):
     kind = counter(side(decorator))
     running, restarted = (Driven(kind, tmp_path / name if is_keyed else None) for name in "ab")
     for replica in (running, restarted):
@@ -98,7 +98,7 @@ def test_lock_added_by_a_decorator_is_not_stored_and_a_restart_changes_no_checks
 
 @each_side
 @each_lock
-def test_lock_added_by_a_decorator_is_not_in_the_snapshot_of_a_bare_class(side, decorator):
+def test_lock_added_by_a_decorator_is_not_in_the_snapshot_of_a_class_without_the_replicated_base(side, decorator):
     subject = counter(side(decorator), object)()
     assert [subject.apply_transition(["twice", 1]) for _ in range(2)] == [2, 4]
     assert subject.create_snapshot(2, 1).data == bare.BareMachine(subject).create_snapshot(2, 1).data == {"count": 4}
@@ -123,13 +123,13 @@ def test_plain_data_that_a_decorator_assigns_is_stored(side):
 @pytest.mark.parametrize(
     ("side", "protocol", "works"), [(above, 3, True), (above, 4, False), (below, 3, False), (below, 4, False)]
 )
-def test_synchronized_keeps_its_old_outcome_under_protocols_3_and_4(side, protocol, works):
+def test_wrapt_synchronized_works_above_replicated_under_protocol_3_but_fails_under_protocol_4(side, protocol, works):
     driven = Driven(counter(side(wrapt.synchronized)))
     driven.machine.effects_for(True, protocol)
     assert (driven.outcome("call", "", "add", 1) == 1) == works
 
 
-def test_synchronized_works_in_helpers_reads_and_nested_objects():
+def test_wrapt_synchronized_works_in_helpers_reads_and_nested_objects():
     @wrapt.decorator
     def with_count(wrapped, instance, args, kwargs):
         return instance.count, wrapped(*args, **kwargs)

@@ -58,7 +58,7 @@ def tick(driven, time_us):
     driven.machine.tick(driven.at)
 
 
-def test_a_timer_runs_at_its_microsecond_and_wakes_the_readers(clock):
+def test_timer_runs_exactly_at_its_due_time_and_wakes_waiting_readers(clock):
     for seconds in (2, 1, 3):
         clock.call("a", "set", seconds)
     clock.at.take_touched()
@@ -121,7 +121,7 @@ def test_under_protocol_4_a_failed_timer_is_dropped_and_reported_for_ten_minutes
 
 
 @pytest.mark.parametrize(("has_seals", "first", "due"), [(True, "", 12e6), (False, "emit", 12e6), (False, "", None)])
-def test_timer_that_exceeds_the_quota_is_postponed_if_the_group_has_seals_or_messages(has_seals, first, due):
+def test_timer_over_the_quota_is_postponed_from_protocol_3_on_or_once_a_message_was_emitted(has_seals, first, due):
     clock = Driven(Clock)
     clock.machine.effects_for(has_seals)
     clock.call("", "set", 1, first)

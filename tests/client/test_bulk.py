@@ -94,7 +94,7 @@ def test_bulk_proposals_execute_in_order_without_faults(core: Any) -> None:
     most=st.integers(4, 40),
     most_bytes=st.integers(1_600, 4_000),
 )
-def test_gather_keeps_in_flight_requests_within_half_of_the_count_and_byte_limits(
+def test_bulk_sending_keeps_requests_in_flight_within_half_of_the_count_and_byte_limits(
     sizes: list[int], most: int, most_bytes: int
 ) -> None:
     """As a result, `gather` never raises Overloaded, and consumes a generator only as fast as it sends."""

@@ -175,7 +175,7 @@ def read(client, deadline_us):
 @pytest.mark.parametrize(
     ("own_ms", "timeout_ms", "repeats_ms"), [(500, 60_000, 3000), (500, 2000, 1000), (700, 60_000, 700)]
 )
-def test_client_retry_interval_follows_the_nodes_election_timeout_but_fits_the_deadline(
+def test_client_resends_after_the_nodes_election_timeout_or_sooner_if_its_deadline_is_near(
     core, own_ms, timeout_ms, repeats_ms
 ):
     world, client = client_of_slow_nodes(core, Settings(election_timeout_ms=own_ms))

@@ -10,7 +10,7 @@ OLD, NEW, RESTORED_MS = b"o" * 16, b"n" * 16, 2_000
 
 
 @pytest.mark.parametrize("does_old_run", [False, True])
-def test_a_restored_cluster_is_chosen_before_its_first_election_unless_the_old_one_runs(does_old_run):
+def test_discovery_prefers_a_restored_cluster_without_a_leader_unless_the_original_still_runs(does_old_run):
     at = RESTORED_MS + (1_000 if does_old_run else -1_000)
     old = {"id": "n3", "cluster": "1" * 32, "founded": OLD.hex(), "groups": ["a"], "leader": {"a": "n3"}, "at": at}
     restored = {"id": "n1", "cluster": "2" * 32, "groups": ["a"], "at": 3_000, "claim": [False, 2_500, False, 1, ""]}
@@ -22,7 +22,7 @@ def test_a_restored_cluster_is_chosen_before_its_first_election_unless_the_old_o
 
 
 @pytest.mark.parametrize("does_old_run", [False, True])
-def test_waiting_node_with_a_fast_clock_does_not_hide_a_running_cluster(does_old_run):
+def test_discovery_prefers_a_running_cluster_to_an_unjoined_node_whose_clock_is_ahead(does_old_run):
     """Found by `raftplug sim --seed 20816007`."""
     old = {"id": "n1", "cluster": "1" * 32, "founded": OLD.hex(), "groups": ["a"], "leader": {"a": "n1"}, "at": 1_000}
     waiting = {"id": "n6", "cluster": "1" * 32, "groups": ["a"], "at": 900_000}

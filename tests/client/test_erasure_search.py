@@ -49,7 +49,7 @@ def follower(site):
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("before", [0, 600_000])
-def test_erase_finds_the_string_in_the_first_or_last_snapshot_piece(site, before):
+def test_erase_reports_a_string_that_remains_at_the_start_or_end_of_the_snapshot(site, before):
     site.client().propose(["move", "elsewhere"])
     site.client().propose(["move", os.urandom(before) + SECRET.encode()])
     report = erase(site.client(), ["absent", SECRET], TIMEOUT_S)
@@ -57,7 +57,7 @@ def test_erase_finds_the_string_in_the_first_or_last_snapshot_piece(site, before
 
 
 @pytest.mark.slow
-def test_erase_closes_only_anonymous_sessions_that_contain_the_string(site):
+def test_erase_removes_a_string_from_anonymous_sessions_but_only_reports_it_in_named_ones(site):
     with raftplug.Client(site.url, "a") as idle, raftplug.Client(site.url, "a", session="importer") as named:
         assert idle.propose(["move", SECRET]) == SECRET
         assert named.propose(["move", "elsewhere"], sequence=1) == SECRET
@@ -72,7 +72,7 @@ def test_erase_closes_only_anonymous_sessions_that_contain_the_string(site):
 
 
 @pytest.mark.slow
-def test_a_member_that_is_down_is_reported_without_waiting_for_the_timeout(site):
+def test_erase_reports_a_member_that_is_down_without_waiting_for_the_timeout(site):
     down = follower(site)
     site.kill(down)
     began = site.clock.monotonic()
@@ -104,7 +104,7 @@ def test_erase_reports_why_a_member_did_not_finish_in_time(site, advance):
 @pytest.mark.parametrize(
     ("refusal", "reason"), [("unknown request 17", "it needs raftplug 0.6.0 or later"), ("it has stopped",) * 2]
 )
-def test_erase_raises_naming_a_leader_that_cannot_erase(site, advance, refusal, reason):
+def test_erase_error_names_the_leader_and_its_reason_if_the_leader_refuses(site, advance, refusal, reason):
     advance.side_effect = InvalidArgument(refusal)
     with pytest.raises(InvalidArgument, match=f"{site.nodes['n1'].leader} cannot erase: {reason}"):
         erase(site.client(), [SECRET], TIMEOUT_S)

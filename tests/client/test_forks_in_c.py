@@ -121,7 +121,7 @@ def use_each_first(url, data_dir):
         assert held.release() and db.execute("select a from t").fetchall() == [(1,)] and not pending.done()
 
 
-def test_any_first_call_after_a_c_fork_is_safe_and_the_parent_keeps_its_resources(valkey_server, tmp_path):
+def test_client_is_usable_after_a_fork_from_c_code_whichever_call_the_child_makes_first(valkey_server, tmp_path):
     story(PURE, use_each_first, valkey_server.url, tmp_path / "n1")
 
 

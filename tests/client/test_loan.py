@@ -65,12 +65,12 @@ async def borrow(client):
 
 
 @pytest.mark.slow
-def test_successive_event_loops_borrow_the_client_loop_between_blocking_calls(client):
+def test_one_client_serves_successive_asyncio_event_loops_and_blocking_calls_between_them(client):
     for _ in range(3):
         assert run(borrow(client)) + 1 == client.propose(["add"], 60)
 
 
-def test_event_loop_that_blocks_after_borrowing_the_client_loop_still_gets_its_reply(client):
+def test_reply_arrives_even_if_the_asyncio_loop_that_took_over_the_clients_io_is_blocked(client):
     async def main():
         assert await borrow(client) + 1 == add(client).result()
         assert client._runner.loan._borrower is None
@@ -81,7 +81,7 @@ def test_event_loop_that_blocks_after_borrowing_the_client_loop_still_gets_its_r
     run(main())
 
 
-def test_concurrent_tasks_and_threads_get_distinct_results_while_the_client_loop_is_lent(client):
+def test_tasks_and_threads_each_get_their_own_result_while_an_asyncio_loop_runs_the_clients_io(client):
     async def main():
         for _ in range(5):
             total = await borrow(client)
@@ -92,7 +92,7 @@ def test_concurrent_tasks_and_threads_get_distinct_results_while_the_client_loop
     run(main())
 
 
-def test_transport_error_while_the_client_loop_is_lent_fails_only_the_pending_request(client, monkeypatch):
+def test_transport_error_fails_only_the_pending_request_while_an_asyncio_loop_runs_the_clients_io(client, monkeypatch):
     def fail(*_):
         raise OSError("broken")
 
@@ -107,7 +107,7 @@ def test_transport_error_while_the_client_loop_is_lent_fails_only_the_pending_re
     run(main())
 
 
-def test_close_while_the_client_loop_is_lent_ends_the_request_and_closes_the_epoll(client):
+def test_close_ends_the_pending_request_while_an_asyncio_loop_runs_the_clients_io(client):
     async def main():
         await borrow(client)
         epoll, future = client._runner.loan._epoll, add(client)
@@ -121,7 +121,7 @@ def test_close_while_the_client_loop_is_lent_ends_the_request_and_closes_the_epo
     run(main())
 
 
-def test_client_loop_is_not_lent_to_a_main_thread_with_signal_handlers(client):
+def test_asyncio_loop_on_a_main_thread_with_signal_handlers_does_not_take_over_the_clients_io(client):
     async def main():
         for _ in range(30):
             await add(client)

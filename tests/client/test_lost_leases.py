@@ -13,7 +13,7 @@ def losses(caplog):
     return [line for line in caplog.messages if "has lost" in line]
 
 
-def test_only_a_lease_that_another_client_has_revoked_is_logged(caplog):
+def test_lease_is_logged_as_lost_if_another_client_revokes_it_but_not_if_its_owner_does(caplog):
     with VirtualCluster("kv") as cluster, cluster.client._another() as other:
         kv = KV(cluster.client)
         lost, revoked, _held_at_the_close = (kv.grant(2) for _ in range(3))

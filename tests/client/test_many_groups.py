@@ -65,7 +65,7 @@ def test_members_add_adds_a_node_only_to_the_groups_that_it_runs(six):
 
 
 @pytest.mark.slow
-def test_members_add_completes_an_earlier_add_to_only_some_groups(six):
+def test_members_add_adds_a_node_to_its_remaining_groups_if_it_is_already_in_one(six):
     join(six, "n7", "ab")
     succeeded(run(six, "members add n7 --group a"))
     six.sleep(4)
@@ -141,7 +141,7 @@ def test_group_bootstrapped_twice_makes_backup_warn_and_status_fail(six, monkeyp
 
 
 @pytest.mark.slow
-def test_frames_for_a_group_that_left_the_node_are_reported_only_if_they_keep_arriving(three):
+def test_node_reports_frames_for_a_group_that_it_has_left_only_if_they_keep_arriving(three):
     client = three.client("b")
     client.transfer_leadership("n3")
     client.change_members("remove", "n3")
@@ -170,7 +170,7 @@ def test_members_list_waits_for_a_default_group_that_starts_late(three):
     assert "n9" in succeeded(run(three, "members list --timeout 20")).stdout
 
 
-def test_other_refused_frames_are_still_reported_after_a_group_left_the_node(three):
+def test_node_that_has_left_a_group_still_reports_frames_refused_for_other_reasons(three):
     three.client("b").change_members("remove", "n3")
     three.sleep(1)
     three.nodes["n3"]._loop.refusals.add("a frame whose sequence is far ahead")

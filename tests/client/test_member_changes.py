@@ -49,7 +49,7 @@ class Script:
     ("arguments", "text"),
     [((1, "a"), "action"), (("replace", "a"), "two"), (("replace", "a", "b", "c"), "two"), (("add", "~a"), "member")],
 )
-def test_bad_arguments_are_refused_before_any_request(arguments, text):
+def test_change_members_rejects_invalid_arguments_before_sending_a_request(arguments, text):
     script = Script(members())
     with pytest.raises(InvalidArgument, match=text):
         script.admin.change_members(*arguments)
@@ -88,13 +88,13 @@ def test_replace_with_another_id_is_rejected_if_the_old_member_is_not_a_voter(ol
 
 
 @pytest.mark.parametrize("joining", [[1], []])
-def test_replace_under_the_same_id_waits_for_promotion_only_if_the_member_was_a_voter(joining):
+def test_replacing_a_member_under_its_own_id_waits_for_promotion_only_if_it_was_a_voter(joining):
     renewed, voting = members("ab", learners=[1], joining=joining), members(["a", "b", 1])
     script = Script(voting, renewed, renewed, voting)
     assert script.replace(1, "1") == (voting if joining else renewed) and script.changes() == [("renew", 1)]
 
 
-def test_a_refused_change_is_repeated_for_the_newer_configuration():
+def test_change_members_retries_if_the_configuration_changed_since_it_was_read():
     script = Script(members(), ChangeRefused("moved"), members())
     script.admin.change_members("remove", "c", timeout=None)
     assert [index for action, _, index in script.asked if action == "remove"] == [1, 3]
@@ -108,7 +108,7 @@ def test_unanswered_request_raises_unconfirmed_only_if_it_changes_the_membership
     assert type(raised.value) is error
 
 
-def test_no_request_has_a_negative_timeout():
+def test_change_members_retries_past_its_deadline_with_a_timeout_of_zero_not_a_negative_one():
     script = Script(members(), ChangeRefused("moved"), members())
     script.admin.change_members("remove", "c", timeout=0.01)
     assert script.timeouts == [0.01, 0.01, 0, 0]

@@ -13,7 +13,7 @@ def write(client, deadline_us=NEVER):
     return future
 
 
-def test_first_write_of_a_new_client_is_not_delayed_after_nodes_forget_older_clients(core, monkeypatch):
+def test_first_write_of_a_new_client_is_not_delayed_when_the_nodes_client_table_is_full(core, monkeypatch):
     monkeypatch.setattr(incarnations, "_CLIENTS_REMEMBERED", 2)
     world = World(core)
     world.elect()

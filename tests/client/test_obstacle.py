@@ -49,7 +49,7 @@ def answer(id, code, down):
         ({1: "entry_held"}, "entry_held"),
     ],
 )
-def test_merge_status_judges_availability_alike_for_the_requested_and_other_groups(troubles, expected):
+def test_merge_status_reports_a_group_unavailable_only_if_faults_stop_its_leader_or_quorum(troubles, expected):
     down = {id for id, code in troubles.items() if code == "down"}
     status = merge_status("g", {id: answer(id, troubles.get(id), down) for id in VOTERS if id not in down}, down)
     assert (status["obstacle"] or {}).get("code") == expected
@@ -57,12 +57,12 @@ def test_merge_status_judges_availability_alike_for_the_requested_and_other_grou
 
 
 @pytest.mark.parametrize("code", [*STOPS_LEADER, "group_failed"])
-def test_the_headline_and_the_table_of_groups_count_the_same_voters(code):
+def test_status_headline_and_group_table_report_the_same_number_of_reachable_voters(code):
     status = merge_status("g", {id: answer(id, code if id == 1 else None, ()) for id in VOTERS}, set())
     assert status["groups"][0]["up"] == status["quorum"]["reachable"] == 3 - (code == "group_failed")
 
 
-def test_merge_status_keeps_the_leaders_no_quorum_report_even_if_all_voters_respond():
+def test_merge_status_reports_no_quorum_if_the_leader_says_so_even_if_all_voters_respond():
     rows = {id: answer(id, None, ()) for id in VOTERS}
     rows[1]["obstacle"] = Problem("no_quorum", "no quorum").plain()
     rows[1]["overview"]["rows"][0][1] = "no quorum"

@@ -48,7 +48,7 @@ def test_follower_keeps_forwarding_proposals_after_its_session_is_evicted(core):
     assert [world.result(world.propose(id, {"add": 1})) for id in followers * 3] == [1, 2, 3, 4, 5, 6]
 
 
-def test_a_client_from_before_a_restore_writes_nothing_and_is_told_to_reopen(tmp_path):
+def test_client_opened_before_a_restore_cannot_write_and_its_error_says_to_open_a_new_client(tmp_path):
     with node_in(tmp_path / "original"), Client(URL) as client:
         client.propose(["add"], 60)
         client.backup(tmp_path / "backup")

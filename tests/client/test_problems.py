@@ -17,7 +17,7 @@ def codes(row):
     return [each["code"] for each in row["problem_details"]]
 
 
-def test_plain_and_coded_problems_of_a_transport_reach_the_client(tmp_path, monkeypatch, capsys):
+def test_client_status_includes_transport_problems_given_as_strings_or_problem_objects(tmp_path, monkeypatch, capsys):
     found = ["no route", copy.deepcopy(Problem("quota", "over quota", "Raise it."))]
     monkeypatch.setattr(MemoryCluster, "problems", lambda self: list(found))
     url = "memory://problems"
@@ -33,7 +33,7 @@ def test_plain_and_coded_problems_of_a_transport_reach_the_client(tmp_path, monk
 
 
 @pytest.mark.parametrize("details", [None, 7, [None, {"code": [], "text": "disk full", "remedy": 1}]])
-def test_a_problem_without_valid_details_keeps_its_text(details):
+def test_merge_status_keeps_a_problems_text_if_its_details_are_missing_or_malformed(details):
     (row,) = merge_status("g", {1: {"problems": ["disk full"], "problem_details": details}}, set())["nodes"]
     assert (row["problems"], codes(row)) == (["disk full"], ["unknown"])
 
@@ -66,7 +66,7 @@ def test_unresponsive_node_is_reported_as_silent_down_or_unreachable_with_a_reme
         ("node_unreachable", "Check its network connection."),
     ],
 )
-def test_fitted_recognizes_the_default_remedies_that_other_releases_send(code, sent):
+def test_generic_remedy_text_from_another_release_is_replaced_by_advice_for_this_deployment(code, sent):
     (problem,) = fitted([Problem(code, "text", sent)], {"transport": "redis", "auto_join": True})
     assert problem.remedy != sent
     assert Problem(code, "text").remedy == sent  # A client of release 0.9.2 compares it with this text.

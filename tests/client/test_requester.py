@@ -129,7 +129,7 @@ def test_first_write_opens_a_session_and_writes_get_sequences_in_call_order() ->
     assert wire.take()[0][3][:3] == [SESSION, 4, 4]  # Everything below 4 is finished.
 
 
-def test_writes_are_held_briefly_for_batching_while_more_writes_are_in_flight() -> None:
+def test_new_write_is_briefly_delayed_for_batching_while_earlier_writes_are_in_flight() -> None:
     wire = Wire()
     first = [wire.propose(number) for number in range(4)]
     wire.open_session()
@@ -257,7 +257,7 @@ def test_refusals_after_an_attempt_with_an_unknown_result_raise_outcome_unknown(
     assert isinstance(error_of(future), OutcomeUnknown)
 
 
-def test_late_refusal_of_an_earlier_attempt_prevents_outcome_unknown() -> None:
+def test_write_fails_as_refused_not_outcome_unknown_if_its_first_attempt_is_refused_late() -> None:
     wire = Wire()
     future, target, first = wire.proposed(seconds=3)
     sent = wire.take(1.6)
@@ -290,7 +290,7 @@ def test_write_is_retried_with_the_same_sequence_after_an_unknown_reply() -> Non
     assert future.result(0) == 1
 
 
-def test_a_call_whose_timer_was_put_off_is_looked_at_again() -> None:
+def test_write_is_retried_later_if_the_node_reports_that_its_response_is_queued() -> None:
     wire = Wire()
     future, target, counter = wire.proposed(seconds=5)
     timeout = 1000 * Settings().election_timeout_ms
@@ -333,7 +333,7 @@ def test_writes_of_an_evicted_session_move_to_a_new_session_in_order() -> None:
     assert wire.requester.inspect().sent == 0
 
 
-def test_write_waits_for_a_new_session_until_its_deadline_if_all_attempts_saw_the_eviction() -> None:
+def test_write_rejected_for_an_expired_session_waits_for_a_new_session_until_its_deadline() -> None:
     wire = Wire()
     future, *first = wire.proposed()
     (second,) = wire.take(1.6)
@@ -345,7 +345,7 @@ def test_write_waits_for_a_new_session_until_its_deadline_if_all_attempts_saw_th
     assert isinstance(error_of(future), Unavailable) and "no room" in str(error_of(future))
 
 
-def test_a_write_that_two_processes_may_have_taken_does_not_move_to_a_new_session() -> None:
+def test_session_expiry_raises_outcome_unknown_if_a_restarted_node_may_also_have_got_the_write() -> None:
     wire = Wire()
     wire.known = False
     future, target, counter = wire.proposed()
@@ -354,7 +354,7 @@ def test_a_write_that_two_processes_may_have_taken_does_not_move_to_a_new_sessio
 
 
 @pytest.mark.parametrize(("name", "sequence", "sent"), [(None, None, [("close", [SESSION])]), ("job", 1, [])])
-def test_only_an_anonymous_session_is_released(name, sequence, sent) -> None:
+def test_release_session_sends_a_close_request_for_an_anonymous_session_but_not_a_named_one(name, sequence, sent) -> None:
     wire = Wire(name=name)
     wire.proposed(sequence=sequence)
     wire.requester.close()
@@ -380,7 +380,7 @@ def test_a_session_that_has_been_idle_is_replaced_before_it_can_expire() -> None
     assert wire.take()[0][2] == "open"
 
 
-def test_a_write_that_was_never_sent_is_unavailable() -> None:
+def test_write_that_times_out_before_any_node_is_known_raises_unavailable() -> None:
     wire = Wire(nodes=(), leader=None)
     future = wire.propose(seconds=2)
     read = wire.read(seconds=2)
@@ -392,7 +392,7 @@ def test_a_write_that_was_never_sent_is_unavailable() -> None:
     assert isinstance(error_of(read), Unavailable)
 
 
-def test_write_waiting_for_a_session_fails_with_the_error_of_the_open_request() -> None:
+def test_write_fails_with_overloaded_if_opening_its_session_is_refused_as_overloaded() -> None:
     wire = Wire()
     future = wire.propose(seconds=2)
     while not future.done():
@@ -435,7 +435,7 @@ def test_suggest_leader_is_ignored_while_the_current_leader_responds() -> None:
     assert {target for target, *_ in wire.take(0.1)} == {"b"}
 
 
-def test_quick_refusals_do_not_lengthen_the_retry_timeout_for_a_silent_node() -> None:
+def test_earlier_refusals_do_not_delay_the_switch_away_from_a_node_that_stops_answering() -> None:
     """During a leadership transfer, the leader and its followers refuse requests.  Then one of these nodes stops."""
     wire = Wire()
     _, target, counter = wire.proposed(seconds=60)
@@ -508,7 +508,7 @@ def test_successful_reply_from_another_node_redirects_pending_writes_to_that_nod
 
 
 @pytest.mark.slow
-def test_in_flight_writes_are_limited_in_count_and_in_sequence_span() -> None:
+def test_sending_pauses_if_too_many_writes_are_unanswered_or_the_oldest_is_too_far_behind() -> None:
     wire = Wire()
     futures = [wire.propose(number, seconds=10_000) for number in range(WINDOW + 10)]
     wire.open_session()
@@ -683,7 +683,7 @@ def test_call_without_a_deadline_tracks_a_bounded_number_of_attempts() -> None:
 # -- sessions with a name ----------------------------------------------------------------------------------------------
 
 
-def test_sequence_requires_a_named_session_and_a_named_session_requires_a_valid_sequence() -> None:
+def test_propose_requires_a_valid_sequence_in_a_named_session_and_rejects_one_otherwise() -> None:
     assert isinstance(error_of(Wire().propose(sequence=1)), InvalidArgument)
     for sequence in (None, 0, -1, True, 2**63, "1"):
         assert isinstance(error_of(Wire(name="job").propose(sequence=sequence)), InvalidArgument)
@@ -691,7 +691,7 @@ def test_sequence_requires_a_named_session_and_a_named_session_requires_a_valid_
         Wire(name="x" * 300)
 
 
-def test_named_session_watermark_never_passes_a_sequence_that_the_caller_may_retry() -> None:
+def test_named_session_never_lets_nodes_forget_a_sequence_number_that_the_caller_may_retry() -> None:
     wire = Wire(name="job")
     futures = [wire.propose(number, seconds=3, sequence=number) for number in (1, 2, 3, 4)]
     ((target, counter, op, args),) = wire.take()
@@ -715,7 +715,7 @@ def test_named_session_watermark_never_passes_a_sequence_that_the_caller_may_ret
 
 
 @pytest.mark.parametrize("is_retry", [False, True])
-def test_trimmed_result_is_none_on_the_first_attempt_but_outcome_unknown_on_a_retry(is_retry: bool) -> None:
+def test_already_executed_reply_gives_none_on_the_first_attempt_but_outcome_unknown_on_a_retry(is_retry: bool) -> None:
     wire = Wire(name="job")
     future, target, counter = wire.proposed(sequence=5)
     if is_retry:
@@ -959,7 +959,7 @@ def test_every_call_resolves_once_with_a_correct_outcome_under_random_faults() -
 
 
 @pytest.mark.parametrize("is_aborted", [False, True])
-def test_calls_that_end_before_they_are_sent_leave_the_queues(is_aborted: bool) -> None:
+def test_calls_that_fail_before_being_sent_are_removed_from_the_send_queues(is_aborted: bool) -> None:
     wire = Wire(nodes=(), leader=None)
     futures = wire.propose(), wire.read()
     if is_aborted:
@@ -970,7 +970,7 @@ def test_calls_that_end_before_they_are_sent_leave_the_queues(is_aborted: bool) 
     assert not any(wire.requester.inspect().held.values())
 
 
-def test_finished_call_leaves_no_attempt_counter_behind():
+def test_request_id_of_a_finished_call_is_no_longer_tracked():
     wire = Wire()
     future, target, counter, *_ = wire.proposed()
     wire.requester.on_reply(target, counter, OK, codec.encode(0))

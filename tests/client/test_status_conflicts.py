@@ -40,7 +40,7 @@ def codes(status):
         (side([1, 2, 3], 1, 1) | side([4, 5, 6], 7), []),  # The group has moved while 1 was cut off.
     ],
 )
-def test_split_group_is_a_conflict_but_a_deposed_leader_is_not(rows, expected):
+def test_merge_status_reports_a_conflict_for_a_split_group_but_not_for_a_deposed_leader(rows, expected):
     status = merge_status("g", rows, set())
     assert codes(status) == [each["code"] for each in status["nodes"][0]["problem_details"]] == expected
     other = merge_status("a", {id: summarized(row) for id, row in rows.items()}, set())
@@ -68,7 +68,7 @@ def status(cluster, *options):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("options", [[], ["--group", "a"], ["--group", "b", "--all-groups"]])
-def test_a_rival_cluster_is_a_conflict_only_while_it_runs(blind, options):
+def test_status_reports_a_second_cluster_serving_the_same_group_only_while_it_runs(blind, options):
     blind.start().start("s1", peers=["s1"], groups={"a": Ledger}).sleep(4)
     assert status(blind, *options) == (1, ["rival_clusters"])
     blind.kill("s1")
@@ -84,7 +84,7 @@ def recover_beside_the_old_nodes(blind):
 
 
 @pytest.mark.slow
-def test_old_nodes_conflict_with_a_recovered_node_only_while_they_run(blind):
+def test_status_reports_rival_clusters_after_a_recovery_only_while_the_old_nodes_run(blind):
     recover_beside_the_old_nodes(blind)
     assert status(blind, "--group", "a") == (1, ["rival_clusters"] * 2)
     blind.kill("n2")
@@ -93,7 +93,7 @@ def test_old_nodes_conflict_with_a_recovered_node_only_while_they_run(blind):
 
 
 @pytest.mark.slow
-def test_old_nodes_are_still_a_conflict_while_the_recovered_node_is_down(blind):
+def test_status_reports_old_nodes_as_a_rival_cluster_even_while_the_recovered_node_is_down(blind):
     recover_beside_the_old_nodes(blind)
     blind.kill("n1")
     assert status(blind, "--all-groups") == (1, ["rival_clusters"] * 2)

@@ -25,7 +25,7 @@ def states(cluster):
 
 
 @pytest.mark.slow
-def test_all_groups_are_shown_with_and_without_a_quorum(tmp_path):
+def test_status_lists_the_state_of_every_group_even_after_the_quorum_is_lost(tmp_path):
     with Deployment(tmp_path, {"a": Ledger, "b": Ledger, "c": Ledger}, cluster="prod") as cluster:
         cluster.start().until(lambda: states(cluster) == dict.fromkeys("abc", "ok"))
         cluster.sleep(1)
@@ -42,7 +42,7 @@ def test_all_groups_are_shown_with_and_without_a_quorum(tmp_path):
         cluster.until(lambda: states(cluster) == {"a": "no quorum", "b": "no quorum", "new": "waiting"})
 
 
-def test_status_examines_few_groups_per_request_and_lists_the_worst_group_first(tmp_path, monkeypatch):
+def test_status_of_a_node_with_many_groups_is_truncated_and_lists_the_least_healthy_first(tmp_path, monkeypatch):
     monkeypatch.setattr(overview, "_AT_ONCE", 4)
     monkeypatch.setattr(overview, "MOST_ROWS", 5)
     examined, real = [], overview.Overview._row
@@ -71,7 +71,7 @@ def test_isolated_node_does_not_make_status_report_groups_as_unavailable():
     assert unavailable(merge_status("a", {1: cut_off, 2: others}, set())) == ["z"]
 
 
-def test_a_failed_replica_is_not_up_and_keeps_its_remedy():
+def test_merge_status_does_not_count_a_failed_replica_as_up_and_shows_its_suggested_fix():
     failed = summary({"failed": 1}, ("a", "failed"))
     failed["overview"]["rows"][0][-1] = [["group_failed", "no space", "Free some."]]
     working = summary({"ok": 1}, ("a", "ok"))
@@ -83,7 +83,7 @@ def test_a_failed_replica_is_not_up_and_keeps_its_remedy():
 
 
 @pytest.mark.parametrize("bad", [7, {}, {"counts": {"ok": "1"}, "rows": []}, {"counts": {}, "rows": [1, ["a", "?"]]}])
-def test_an_invalid_summary_is_ignored(bad):
+def test_merge_status_ignores_a_malformed_group_overview_from_a_node(bad):
     row = {"overview": bad, "disk": bad, "certificates": [bad], "addresses": bad, "transport": bad}
     status = codec.decode(codec.encode(merge_status("g", {1: row}, set())))
     assert status["groups"] == [] and status["nodes"][0]["certificates"] == []
@@ -115,7 +115,7 @@ def test_status_exit_code_reflects_the_named_group_or_all_groups(tmp_path):
         assert code == 0 and text.startswith("group new: waiting to be founded")
 
 
-def test_groups_are_asked_one_by_one_if_the_nodes_send_no_summary(tmp_path, monkeypatch):
+def test_status_all_groups_queries_each_group_if_nodes_send_no_overview_of_their_groups(tmp_path, monkeypatch):
     monkeypatch.setattr(overview.Overview, "summary", lambda self: {})
     url, groups = f"memory://{os.urandom(8).hex()}", {"default": Ledger(), "b": Ledger()}
     with Node("n1", peers=["n1"], url=url, data_dir=tmp_path, groups=groups, bootstrap=True) as node:
@@ -144,7 +144,7 @@ def test_voters_with_empty_data_directories_are_reported_and_do_not_count_for_qu
             assert problem["code"] == "directory_empty" and "members recover" in problem["remedy"]
 
 
-def test_remedy_for_one_empty_data_directory_of_three_is_members_replace():
+def test_status_suggests_members_replace_if_one_of_three_voters_has_an_empty_data_directory():
     status = merge_status("a", {1: {"voters": [1, 2, 3]}, 2: {}}, {3}, empty={3})
     assert "members replace" in status["nodes"][2]["problem_details"][0]["remedy"]
 
@@ -164,7 +164,7 @@ def test_status_explains_a_backup_that_was_restored_on_only_one_node(tmp_path):
         assert any("from a backup" in text for text in cluster.nodes["n2"].status("a")["problems"])
 
 
-def test_a_backup_says_that_it_waits_for_a_leader(tmp_path, capsys):
+def test_backup_prints_a_notice_while_the_group_has_no_leader(tmp_path, capsys):
     with Deployment(tmp_path) as cluster:
         client = cluster.start().client()
         backup._await_leader(client, "a", 600)

@@ -183,7 +183,7 @@ def test_span_fails_for_a_lock_that_was_not_acquired_but_not_for_an_empty_queue(
 
 
 @pytest.mark.slow
-def test_a_span_lasts_until_the_outcome_is_known(traces):
+def test_span_of_an_async_request_ends_only_when_its_result_arrives(traces):
     with VirtualCluster(Vault) as cluster:
         client = cluster.client
         traces.take(cluster)
@@ -196,7 +196,7 @@ def test_a_span_lasts_until_the_outcome_is_known(traces):
 
 
 @pytest.mark.slow
-def test_batched_puts_get_a_span_per_caller_and_a_mirror_creates_no_spans(traces):
+def test_concurrent_kv_puts_each_get_one_span_under_their_own_callers_span(traces):
     kv = pytest.importorskip("raftplug_kv")
 
     async def put(store, number):
@@ -265,7 +265,7 @@ def test_signal_exception_reaches_the_caller_of_a_traced_request(traces):
         assert len(traces.take(cluster)) == 1
 
 
-def test_the_entry_point_names_the_instrumentor(pytestconfig):
+def test_opentelemetry_entry_point_resolves_to_raftplug_instrumentor(pytestconfig):
     project = tomllib.loads((pytestconfig.rootpath / "pyproject.toml").read_text())["project"]
     assert (
         resolve_name(project["entry-points"]["opentelemetry_instrumentor"]["raftplug"]) is tracing.RaftplugInstrumentor

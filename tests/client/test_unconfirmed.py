@@ -48,7 +48,7 @@ def test_admin_change_with_an_unknown_result_raises_unconfirmed(hub, node, chang
 
 
 @pytest.mark.parametrize(("has_moved", "executed"), [(False, False), (True, None)])
-def test_refused_change_counts_as_not_executed_unless_an_earlier_attempt_may_have_succeeded(
+def test_was_executed_is_false_for_a_refused_member_change_unless_a_prior_try_may_have_succeeded(
     hub, node, has_moved, executed
 ):
     index = 1

@@ -83,7 +83,7 @@ def test_was_executed_is_preserved_on_an_application_exception_from_a_typed_clie
 
 
 @pytest.mark.parametrize("kind", [errors.QuotaExceeded, errors.Overloaded, errors.TooLarge, ValueError])
-def test_a_refusal_after_an_earlier_step_is_unknown_and_keeps_its_class(kind):
+def test_error_inside_may_take_effect_keeps_its_class_but_was_executed_becomes_none(kind):
     with pytest.raises(kind) as raised, may_take_effect("a part was stored"):
         raise set_executed(kind("a"), False)
     assert answers(raised.value) == {None}
@@ -99,7 +99,7 @@ def test_a_refusal_after_an_earlier_step_is_unknown_and_keeps_its_class(kind):
         ([errors.TransitionFailed("KeyError", "a"), errors.Unavailable()], None),
     ],
 )
-def test_bulk_error_describes_the_whole_batch_without_changing_the_individual_errors(outcomes, executed):
+def test_was_executed_of_a_bulk_error_describes_the_whole_batch_not_only_the_failed_write(outcomes, executed):
     own = was_executed(outcomes[0])
     with pytest.raises(type(outcomes[0])) as raised:
         sync(gather)([(b"", ended(each)) for each in outcomes], lambda batch: None, Settings(), False)
@@ -108,7 +108,7 @@ def test_bulk_error_describes_the_whole_batch_without_changing_the_individual_er
 
 
 @pytest.mark.parametrize(("count", "executed"), [(1, False), (10_000, None)])
-def test_error_from_a_request_generator_has_an_unknown_outcome_once_a_batch_was_sent(count, executed):
+def test_was_executed_is_none_if_the_bulk_input_iterator_raises_after_a_batch_was_sent(count, executed):
     def requests():
         yield from [(b"", ended(1))] * count
         raise errors.InvalidTransition("a")
@@ -118,7 +118,7 @@ def test_error_from_a_request_generator_has_an_unknown_outcome_once_a_batch_was_
     assert was_executed(raised.value) is executed
 
 
-def test_was_executed_is_none_for_an_invalid_future_result_timeout():
+def test_was_executed_is_none_for_the_error_from_passing_an_invalid_timeout_to_future_result():
     with pytest.raises(errors.InvalidArgument) as raised:
         Future().result("soon")
     assert was_executed(raised.value) is None

@@ -4,13 +4,13 @@ from raftplug import errors, was_executed
 from raftplug.outcomes import unconfirmed
 
 
-def test_unconfirmed_keeps_the_error_class_and_is_idempotent():
+def test_marking_an_error_as_unconfirmed_keeps_its_class_and_is_idempotent():
     error = unconfirmed(errors.NotLeader(), "a part was stored")
     assert isinstance(error, errors.Unconfirmed) and isinstance(error, errors.NotLeader)
     assert unconfirmed(error, "another part was stored") is error
 
 
-def test_unconfirmed_keeps_was_executed_true_for_a_failed_transition():
+def test_marking_transition_failed_as_unconfirmed_leaves_was_executed_true():
     assert was_executed(unconfirmed(errors.TransitionFailed("KeyError", "a"), "a part was stored")) is True
 
 

@@ -215,7 +215,7 @@ for at in range(4): print(code_of(__import__(f"m{at}").Shop()).id.hex())"""
     ]
 
 
-def test_code_of_imports_nothing_and_ignores_earlier_imports_and_runtime_values(install):
+def test_fingerprint_does_not_depend_on_earlier_imports_or_runtime_values(install):
     shop = install()
     before = set(sys.modules)
     first = code_of(shop)
@@ -276,7 +276,7 @@ def test_class_without_a_source_file_is_fingerprinted_by_its_bytecode_and_consta
 
 @pytest.mark.slow
 @pytest.mark.parametrize("base", [object, raftplug.Replicated, raftplug.StateMachine])
-def test_fingerprint_covers_closure_values_and_is_unchanged_by_an_adapter(base):
+def test_different_closure_value_changes_the_fingerprint(base):
     def make(step):
         class Shop(base):
             types = raftplug.Types()
@@ -310,7 +310,7 @@ def test_code_label_names_the_distribution_or_class_and_is_bounded_and_printable
     "name",
     ["kv.Machine", "kv.KV", "primitives.machine.Primitives", "queue.machine.queue.WorkQueue", "sqlite.machine.Machine"],
 )
-def test_a_plugin_machine_has_the_stable_fingerprint_unless_a_subclass_overrides_methods(name):
+def test_a_plugin_machine_has_a_constant_fingerprint_unless_a_subclass_overrides_methods(name):
     module, _, name = name.rpartition(".")
     kind = getattr(pytest.importorskip(f"raftplug_{module}"), name)
     code = code_of(object.__new__(kind))
@@ -335,7 +335,7 @@ def test_code_version_changes_the_fingerprint_and_appears_in_the_label(install):
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("value", [1, ["a"], lambda self: "a", property(lambda self: 1 / 0)])
-def test_stable_transitions_and_code_version_attributes_of_other_types_are_ignored(value):
+def test_fingerprint_ignores_stable_transitions_and_code_version_attributes_of_the_wrong_type(value):
     code = code_of(type("Old", (raftplug.StateMachine,), {"stable_transitions": value, "code_version": value})())
     assert code.id != STABLE and "[" not in code.label
 

@@ -109,7 +109,7 @@ def test_invalid_argument_raises_and_leaves_the_leases_unchanged() -> None:
     assert leases.due() == 10 * SECOND
 
 
-def test_expire_handles_at_most_a_thousand_leases_and_keys_per_tick_but_splits_no_lease() -> None:
+def test_lease_expiry_runs_in_batches_of_a_thousand_without_splitting_the_keys_of_a_lease() -> None:
     leases = Leases()
     for id in range(1_500):
         leases.grant(id, 1, at(0))

@@ -193,7 +193,7 @@ def test_transition_state_supports_equality_hashing_pattern_matching_and_repr() 
     ]
 
 
-def test_transition_state_and_snapshot_are_immutable_and_abandoned_validates_its_reason() -> None:
+def test_transition_state_and_snapshot_are_immutable() -> None:
     with pytest.raises(AttributeError):
         TransitionState.Queued.name = "Applied"  # type: ignore[misc]
     with pytest.raises(AttributeError):

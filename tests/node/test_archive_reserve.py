@@ -34,7 +34,7 @@ def resize(path, mib):
 
 
 @pytest.mark.parametrize(("setting", "margin"), [(4 << 30, 100), (MIB, 1)])
-def test_the_reserve_grows_with_the_data_directory(tmp_path, disk, setting, margin):
+def test_disk_space_that_the_archive_leaves_free_grows_with_the_data_directory(tmp_path, disk, setting, margin):
     reserve = Reserve(str(tmp_path), setting)
     archive = str(tmp_path / "archive")
     resize(tmp_path / "archive" / ("0" * 32) / "file", 500)  # The archive's own files do not count.
@@ -47,7 +47,7 @@ def test_the_reserve_grows_with_the_data_directory(tmp_path, disk, setting, marg
     Reserve(str(tmp_path), 0).require_room(archive, 999 * MIB)
 
 
-def test_reserve_keeps_inodes_free_if_the_file_system_counts_them(tmp_path, disk):
+def test_archive_leaves_inodes_free_if_the_file_system_counts_them(tmp_path, disk):
     reserve = Reserve(str(tmp_path), 4 << 30)
     resize(tmp_path / "state", 1)
     for free, total in (100 + 2 + 32, 1000), (0, 0):  # A tenth, twice the directory's files, and those of the log.
@@ -118,7 +118,7 @@ def own_disk(tmp_path, monkeypatch):
         (True, {"inodes": 99}, {"inodes": 100}),
     ],
 )
-def test_archive_reports_disk_nearly_full_before_it_stops_and_even_while_idle(
+def test_disk_nearly_full_is_reported_while_the_archive_still_has_room_to_write(
     tmp_path, disk, own_disk, is_own, little, enough
 ):
     def codes_with(free):

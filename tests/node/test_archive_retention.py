@@ -74,7 +74,7 @@ def test_file_is_deleted_only_when_it_is_old_and_the_last_backup_does_not_need_i
     assert site.files() == [file for file in files if file.last >= index] != files
 
 
-def test_nothing_is_deleted_until_a_backup_is_recorded_with_its_index(site):
+def test_no_archive_file_is_deleted_until_a_backup_is_recorded_with_its_log_index(site):
     index = site.client().backup(io.BytesIO(), record=False)["index"]
     site.client().record_backup()  # As a client of 0.8.0 does.
     site.client().record_backup(index=10**9)
@@ -91,7 +91,7 @@ def test_nothing_is_deleted_until_a_backup_is_recorded_with_its_index(site):
     assert not site.asks_for_backup()
 
 
-def test_backup_without_a_cluster_id_counts_only_if_its_checksum_matches_the_log(site):
+def test_archive_retention_trusts_a_backup_without_a_cluster_id_only_if_its_checksum_matches(site):
     index = back_up(site, site.root / "own.backup")["a"]
     with Backup(site.root / "own.backup") as backup:
         checksum = backup.snapshot.checksum
@@ -116,7 +116,7 @@ def test_node_stop_ends_the_retention_thread(site):
     assert "raftplug-retention" not in [each.name for each in threading.enumerate() if each.is_alive()]
 
 
-def test_by_default_nothing_is_deleted(site):
+def test_no_archive_file_is_deleted_by_default(site):
     site.restart("n1", settings=Settings(archive_dir=site.archive))
     site.write(1)
     assert not site.asks_for_backup()
@@ -126,7 +126,7 @@ def test_by_default_nothing_is_deleted(site):
 
 
 @pytest.mark.parametrize("oddity", ["damaged", "future", "late"])
-def test_file_of_unknown_age_is_deleted_together_with_the_next_file(site, oddity):
+def test_archive_file_of_unknown_age_is_deleted_when_the_next_file_expires(site, oddity):
     index = site.record()
     site.wait(DAY / 2)
     first = site.files()[0]
@@ -171,7 +171,7 @@ def test_shared_archive_also_deletes_the_old_files_of_a_replaced_node(tmp_path):
 
 
 @pytest.mark.parametrize("how", ["restore", "recover"])
-def test_restored_or_recovered_cluster_needs_a_new_backup_and_keeps_the_old_files(site, how):
+def test_archive_retention_needs_a_new_backup_after_a_restore_or_recovery(site, how):
     def record(file):
         words = ["backup", "-", "--record-only", "--redis", site.url]
         assert CliRunner().invoke(main, words, input=file.read_bytes()).exit_code == 0
@@ -230,7 +230,7 @@ def test_deploy_settings_keep_the_archive_bounded_and_restorable_for_400_days(tm
 
 
 @pytest.mark.parametrize(("has_archive", "more"), [(True, []), (False, []), (True, ["--stale"])])
-def test_backup_record_only_reports_which_groups_recorded_the_backup(tmp_path, has_archive, more):
+def test_backup_command_with_record_only_lists_the_groups_that_recorded_the_backup(tmp_path, has_archive, more):
     is_recorded = has_archive and not more
     with Site(tmp_path, {"a": "kv", "b": "kv"}, settings=None if has_archive else Settings()) as site:
         site.start("n1").sleep(5)

@@ -111,7 +111,7 @@ def test_an_idle_cluster_archives_without_waking_a_group_and_then_writes_nothing
     assert [driver.turns for driver in drivers] == turns
 
 
-def test_snapshot_does_not_cause_early_archiving_of_later_entries(cluster, folder, monkeypatch):
+def test_entries_written_after_a_snapshot_wait_for_the_regular_archive_interval(cluster, folder, monkeypatch):
     write_file = writer.write_file
 
     def write_slowly(*arguments):
@@ -225,7 +225,7 @@ def test_unarchived_entries_survive_snapshots_and_restarts(cluster, folder, how,
 
 
 @pytest.mark.slow
-def test_backlog_overflow_bounds_memory_and_log_and_reports_archive_gap_until_a_backup(cluster, folder, monkeypatch):
+def test_hung_archive_drops_entries_to_bound_memory_and_reports_archive_gap(cluster, folder, monkeypatch):
     monkeypatch.setattr(archiver, "BACKLOG_BYTES", 2_000)
     with broken("hangs"):
         write(cluster, range(150))

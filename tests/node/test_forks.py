@@ -431,7 +431,7 @@ def test_child_forked_in_a_node_thread_does_not_keep_running_the_node(
     story(core, fork_in_its_threads, valkey_server.url, tmp_path / "n1")
 
 
-def test_fork_increments_the_generation_only_in_the_child() -> None:
+def test_fork_counter_is_incremented_only_in_the_child() -> None:
     before = forks.generation
 
     def check() -> None:

@@ -25,7 +25,7 @@ class Crowd(World):
         return len(self.driver(self.id).proposals.pending) - before
 
 
-def test_requests_that_arrive_during_a_round_are_batched_into_the_next_in_order(core):
+def test_requests_that_arrive_during_a_replication_round_are_batched_into_the_next_in_order(core):
     crowd = Crowd(core)
     assert [crowd.appended_for(number) for number in (1, 2, 3)] == [0, 0, 0]
     for id in 3 * [*(each for each in IDS if each != crowd.id)] + [crowd.id]:
@@ -43,5 +43,5 @@ def test_request_waits_at_most_5_ms_for_a_stalled_replication_round(core):
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize(("count", "size"), [(32, 0), (1, 32 << 10)])
-def test_many_or_large_requests_are_appended_without_waiting_for_the_round(core, count, size):
+def test_many_or_large_requests_are_appended_without_waiting_for_the_current_replication_round(core, count, size):
     assert Crowd(core).appended_for(1, count, padding=bytes(size)) == count

@@ -71,7 +71,7 @@ def test_failed_leader_replica_transfers_leadership_quickly_and_other_groups_con
 
 
 @pytest.mark.slow
-def test_the_status_of_another_group_shows_the_failure(d):
+def test_failure_of_one_group_is_shown_in_the_status_of_another_group(d):
     def row():
         found = next(each for each in d.client("b").status()["groups"] if each["name"] == "a")
         return found["state"], found["up"]
@@ -169,7 +169,7 @@ def test_entry_that_fails_all_replicas_of_a_group_is_reported_and_can_be_skipped
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("protocol_2")
-def test_a_changed_outcome_at_replay_stops_only_that_group(d):
+def test_transition_that_gives_a_different_result_on_replay_stops_only_its_own_group(d):
     def edited():
         machine = Fragile()
         machine.items.append("edited")
@@ -250,7 +250,7 @@ def test_sole_node_survives_a_full_disk_and_applies_each_transition_once(tmp_pat
 
 
 @pytest.mark.slow
-def test_stale_read_does_not_go_back_after_restarting_a_replica_that_ran_out_of_space(d):
+def test_stale_read_returns_no_older_state_after_a_restart_of_a_replica_that_ran_out_of_space(d):
     id = follower_of(d)
     machine, d.cut = machine_of(d.nodes[id]), {id}
     for number in (2, 3, 4):

@@ -320,7 +320,7 @@ def test_partitioned_leader_of_quiesced_groups_steps_down(quiet: World) -> None:
 
 
 @pytest.mark.slow
-def test_contact_ms_of_a_quiesced_group_reflects_the_node_heartbeats(quiet: World) -> None:
+def test_last_leader_contact_of_a_quiesced_group_stays_recent_through_node_heartbeats(quiet: World) -> None:
     quiet.run(3_000)
     follower = next(id for id in PEERS if id != quiet.leader("g0"))
     assert quiet.driver(follower, "g0").status()["contact_ms"] <= 2 * quiet.settings.heartbeat_ms

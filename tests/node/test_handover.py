@@ -304,7 +304,7 @@ class Lone:
 
 
 @pytest.mark.slow
-def test_each_transition_is_written_applied_and_answered_once_in_every_interleaving(
+def test_transition_is_applied_once_in_every_interleaving_of_two_threads_handing_over_the_loop(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.CRITICAL, "raftplug")

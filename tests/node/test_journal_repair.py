@@ -73,13 +73,13 @@ def test_journal_file_reported_as_corrupt_is_rewritten_from_memory(d, text):
 
 @pytest.mark.parametrize("lane", "ab")
 @pytest.mark.slow
-def test_a_running_node_survives_a_truncated_file(d, lane):
+def test_a_running_node_repairs_a_truncated_journal_file(d, lane):
     os.truncate(d.root / "n1" / f"raftplug.journal.000001.{lane}", 100)
     assert_repaired(d, "n1")
 
 
 @pytest.mark.slow
-def test_a_running_node_survives_unreadable_files(d, monkeypatch):
+def test_a_running_node_repairs_unreadable_journal_files(d, monkeypatch):
     storage = d.nodes["n1"]._storage
 
     def failing(read):
@@ -143,7 +143,7 @@ def test_node_with_a_corrupt_snapshot_still_votes_and_is_repaired_by_the_new_lea
 
 @pytest.mark.parametrize("leads", [False, True])
 @pytest.mark.slow
-def test_reset_state_machine_with_a_corrupt_snapshot_gets_its_state_from_a_peer(d, leads):
+def test_replica_whose_state_and_snapshot_are_both_corrupt_gets_its_state_from_a_peer(d, leads):
     id = next(id for id in IDS if (d.nodes[id].leader == id) == leads)
     d.client().snapshot(id)
     flip(d.root / id, b"in the snapshot")

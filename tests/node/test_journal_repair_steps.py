@@ -33,12 +33,12 @@ def test_intact_journal_is_not_repaired(storage):
     assert driver.damage.findings == 0
 
 
-def test_journal_repair_tells_the_storage_to_survive_truncation(storage):
+def test_creating_journal_repair_makes_the_storage_tolerate_truncated_files(storage):
     JournalRepair(storage, {}, Mock())
     storage.survive_truncation.assert_called_once()
 
 
-def test_each_group_reports_the_problem_until_the_journal_is_repaired(storage):
+def test_each_group_reports_journal_corruption_until_it_is_repaired(storage):
     drivers = {"a": replica(), "b": replica()}
     repair = JournalRepair(storage, drivers, Mock())
     for damage, problems, repairs in [("a flipped bit", 1, 0), ("", 0, 1), ("another", 1, 1)]:
@@ -51,7 +51,7 @@ def test_each_group_reports_the_problem_until_the_journal_is_repaired(storage):
 
 
 @pytest.mark.parametrize(("slot", "is_replaced"), [(1, True), (2, False), (None, False)])
-def test_a_lost_snapshot_is_replaced_if_it_is_the_current_one(storage, slot, is_replaced):
+def test_journal_repair_reports_a_lost_snapshot_to_its_replica_only_if_it_is_the_current_one(storage, slot, is_replaced):
     storage.lost_slots = [("removed", 1), ("a", 1)]
     driver, mark_ready = replica(slot=slot), Mock()
     JournalRepair(storage, {"a": driver}, mark_ready).step()

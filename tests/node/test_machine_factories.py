@@ -29,7 +29,7 @@ def plugins_with(**hooks):
     return plugins
 
 
-def test_each_machine_gets_its_own_directory_is_closed_once_and_resumes_after_a_restart(tmp_path):
+def test_each_state_machine_gets_its_own_directory_that_survives_a_restart(tmp_path):
     plugins = Plugins()
     plugins.register(stored_sum)
     groups = {"a": "sum", "A": StoredSum, "..": StoredSum}
@@ -65,7 +65,7 @@ def test_no_factory_is_called_for_a_directory_in_use(tmp_path):
 
 
 @pytest.mark.slow
-def test_factory_defaults_are_kept_and_unrelated_close_methods_are_not_called(tmp_path):
+def test_node_does_not_call_a_state_machines_close_method_that_is_not_meant_for_cleanup(tmp_path):
     closed = []
 
     class Auction:
@@ -138,13 +138,13 @@ def test_machine_checks_pass_for_a_correct_machine_and_remove_their_scratch_dire
 
 
 @pytest.mark.slow
-def test_machine_checks_detect_an_index_that_is_not_committed_with_the_state():
+def test_machine_checks_fail_if_the_applied_index_is_not_stored_atomically_with_the_state():
     (check,) = [each for each in machine.checks(LateIndex) if "restart" in each.name]
     with pytest.raises(CheckFailed, match="after a crash"):
         check()
 
 
-def test_plugins_check_leaves_a_configured_database_alone(tmp_path, monkeypatch):
+def test_plugins_check_command_does_not_write_to_a_state_machines_configured_directory(tmp_path, monkeypatch):
     async def serve(node, group, url):
         raise AssertionError
 

@@ -10,7 +10,7 @@ from support.world import IDS, World
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("place", ["transport", "commit"])
-def test_lease_read_after_a_pause_within_a_turn_returns_no_stale_value(core, place):
+def test_lease_read_returns_no_stale_value_after_the_leader_pauses_in_mid_loop_iteration(core, place):
     world = World(core, settings=Settings(lease_ms=400))
     pauses, reads = [], []
 
@@ -39,7 +39,7 @@ def test_lease_read_after_a_pause_within_a_turn_returns_no_stale_value(core, pla
 
 
 @pytest.mark.slow_cases
-def test_apply_job_that_ends_after_removal_from_its_group_leaves_other_groups_running(core):
+def test_apply_that_finishes_after_the_node_left_its_group_does_not_stop_other_groups(core):
     world = World(core, groups=("a", "b"))
     leader = world.elect()
     slow, blocks, jobs = next(id for id in IDS if id != leader), [], []

@@ -85,7 +85,7 @@ def test_plugin_may_create_clients_at_import_before_defining_its_hooks(tmp_path,
     run(tmp_path, program, warehouse=MACHINE + CLIENT_IN_A_THREAD + CLIENT + HOOK)
 
 
-def test_plugin_may_start_a_node_at_import_and_its_later_hooks_observe_that_node(tmp_path):
+def test_node_started_during_a_plugins_import_calls_that_plugins_hooks(tmp_path):
     program = """
 import raftplug, warehouse
 with raftplug.Client("memory://shop") as client:

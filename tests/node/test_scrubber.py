@@ -72,7 +72,7 @@ def test_scrub_time_in_the_future_does_not_postpone_the_next_scrub(tmp_path):
         assert await_scrub(site) <= site.clock.wall_ms()
 
 
-def test_a_scrub_counts_only_if_every_check_has_run(tmp_path, monkeypatch, caplog):
+def test_scrub_is_not_recorded_as_done_if_one_of_its_checks_raises(tmp_path, monkeypatch, caplog):
     with deployment(tmp_path, WithFiles, interval_s=1) as site:
         site.start()
         monkeypatch.setattr(WithFiles, "verify_state_files", lambda self: 1 / 0)
@@ -105,7 +105,7 @@ def test_scrub_does_not_wake_an_idle_cluster(tmp_path, machine, monkeypatch):
 
 
 @pytest.mark.slow
-def test_slow_scrub_keeps_its_rate_limit_and_does_not_mistake_compaction_for_corruption(tmp_path, monkeypatch):
+def test_slow_scrub_does_not_mistake_concurrent_compaction_for_corruption(tmp_path, monkeypatch):
     monkeypatch.setattr(scrubber, "BYTES_PER_S", 1 << 20)
     with deployment(tmp_path, interval_s=1, snapshot_entries=1) as site:
         site.start("n1", peers=["n1"]).client().propose(os.urandom(300_000))
@@ -158,7 +158,7 @@ def test_scrub_runs_verify_state_files_to_completion(tmp_path, monkeypatch):
         assert scrub_of(site)["last_ms"] is not None and not list(steps)
 
 
-def test_scrubber_notices_each_way_in_which_a_node_stops(tmp_path, monkeypatch):
+def test_scrubber_treats_each_shutdown_or_failure_flag_of_its_node_as_a_signal_to_stop(tmp_path, monkeypatch):
     with deployment(tmp_path) as site:
         runtime = site.start("n1", peers=["n1"]).nodes["n1"]._runtime
         loop = runtime.loop

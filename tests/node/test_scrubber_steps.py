@@ -185,7 +185,7 @@ def test_scrub_waits_for_the_check_of_a_state_machines_files(node, has_verdict):
     assert node.has_recorded() is has_verdict
 
 
-def test_scrub_skips_a_removed_group_and_ignores_its_late_check_result(node):
+def test_scrub_ignores_a_check_result_that_arrives_after_its_group_was_removed(node):
     node.drivers.update(a=replica(verifies_files=True), b=replica(verifies_files=True))
     node.at(STAGGER_S)
     late = verdict_of(node.drivers.pop("a"))
@@ -213,14 +213,14 @@ def test_a_node_that_stops_ends_its_scrub_and_reports_nothing(node, caplog, erro
     assert not caplog.text
 
 
-def test_small_reads_share_one_rate_limiting_pause(node):
+def test_scrub_rate_limiter_pauses_once_for_several_small_reads(node):
     node.checks["journal"] = [16 << 10] * 9
     node.at(STAGGER_S)
     assert [pause * scrubber.BYTES_PER_S for pause in node.pauses] == [64 << 10, 64 << 10, 16 << 10]
 
 
 @pytest.mark.parametrize(("read_s", "pause_s"), [(0.001, 0.009), (1, 0.05)])
-def test_a_slow_read_is_followed_by_a_longer_pause_up_to_a_bound(node, read_s, pause_s):
+def test_scrub_pauses_longer_after_a_slow_disk_read_up_to_a_limit(node, read_s, pause_s):
     def slow():
         node.now_s += read_s
         yield 0

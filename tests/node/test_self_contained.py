@@ -35,7 +35,7 @@ def importing(self):
 
 
 @pytest.mark.parametrize("state", [0, "", {"a": [None, [], 1]}, [Row(Decimal(1))]])
-def test_machine_with_plain_in_memory_data_is_self_contained(state):
+def test_machine_with_plain_in_memory_data_is_safe_to_snapshot_at_exit(state):
     assert is_self_contained(machine(state))
     assert is_self_contained(machine(state, lambda self: [json.dumps(each) for each in self.state]))
 
@@ -43,7 +43,7 @@ def test_machine_with_plain_in_memory_data_is_self_contained(state):
 @pytest.mark.parametrize(
     "state", [None, {}, {"items": []}, Row({}), Path("pages"), {"a": [Row(Path("a"))]}, object(), Path("a").read_text]
 )
-def test_machine_whose_state_may_be_cleared_or_external_is_not_self_contained(state):
+def test_machine_whose_state_is_empty_or_may_be_external_is_unsafe_to_snapshot_at_exit(state):
     assert not is_self_contained(machine(state))
 
 
@@ -57,15 +57,15 @@ def test_machine_whose_state_may_be_cleared_or_external_is_not_self_contained(st
         importing,
     ],
 )
-def test_machine_whose_code_may_read_external_data_is_not_self_contained(read):
+def test_machine_whose_code_may_read_external_data_is_unsafe_to_snapshot_at_exit(read):
     assert not is_self_contained(machine("pages", read))
 
 
-def test_is_self_contained_checks_attributes_that_the_code_does_not_name():
+def test_path_attribute_makes_a_machine_unsafe_to_snapshot_at_exit_even_if_no_code_names_it():
     assert not is_self_contained(machine(Path("pages"), lambda self: vars(self).copy()))
 
 
-def test_stable_transitions_does_not_make_a_users_machine_self_contained():
+def test_stable_transitions_flag_does_not_make_a_machine_safe_to_snapshot_at_exit():
     made = machine(Path("pages"))
     type(made).stable_transitions = True
     assert not is_self_contained(made)

@@ -492,7 +492,7 @@ def test_node_command_runs_serve_urls_and_status_shows_them(server: EmbeddedServ
 
 
 @pytest.mark.slow
-def test_a_service_gets_the_first_group_that_it_can_serve(tmp_path):
+def test_service_attaches_to_the_first_group_whose_state_machine_it_supports(tmp_path):
     class Jobs(Log):
         pass
 

@@ -60,7 +60,7 @@ def test_backup_that_does_not_fit_fails_frees_its_space_and_blocks_no_write(tmp_
 
 
 @pytest.mark.slow
-def test_snapshot_of_a_shrunken_state_succeeds_where_the_previous_one_would_not_fit(tmp_path):
+def test_snapshot_succeeds_on_a_nearly_full_disk_after_the_state_has_shrunk(tmp_path):
     with cluster(tmp_path, Blob, 12 * MB) as (d, disks, leader):
         d.client().snapshot(leader)
         disks.leave(leader, 4 * MB)
@@ -158,7 +158,7 @@ def test_leader_with_a_full_disk_transfers_leadership_without_an_election_timeou
         assert "disk_full" in d.codes(leader)
 
 
-def test_quiesced_voters_replace_a_leader_with_a_full_disk_whose_transfer_was_lost(tmp_path, monkeypatch):
+def test_idle_followers_replace_a_leader_with_a_full_disk_even_if_its_transfer_message_is_lost(tmp_path, monkeypatch):
     """The voters still hear the leader's node, so they would otherwise wait forever."""
     with cluster(tmp_path, Blob, 0) as (d, disks, leader):
         d.until(lambda: all(node.status("a")["quiesced"] for node in d.nodes.values()))

@@ -156,7 +156,7 @@ def test_worker_queues_jobs_in_order_until_its_thread_can_be_started(monkeypatch
 # -- a node, a client --------------------------------------------------------------------------------------------------
 
 
-def test_node_or_client_without_threads_raises_unavailable_and_can_be_started_later(
+def test_starting_a_node_or_client_raises_unavailable_if_no_thread_can_be_started(
     valkey_server: EmbeddedServer, tmp_path: Path
 ) -> None:
     url, before = valkey_server.url, own_threads()
@@ -197,7 +197,7 @@ def test_node_and_client_reconnect_once_threads_can_be_started_again(
 
 
 @pytest.mark.slow
-def test_a_slow_machine_stays_in_the_loop_until_there_is_a_thread_for_it(node: raftplug.Node) -> None:
+def test_slow_state_machine_runs_in_the_loop_thread_until_its_own_thread_can_be_started(node: raftplug.Node) -> None:
     with no_threads() as wanted:
         for _ in range(3):
             node.propose("compute", timeout=PATIENCE_S).result()

@@ -43,7 +43,7 @@ def test_loop_keeps_running_during_a_slow_job_and_then_receives_its_result() -> 
     assert loop.thread.join(PATIENCE_S)
 
 
-def test_end_callback_runs_once_although_the_loop_changed_threads() -> None:
+def test_loop_exit_callback_runs_once_although_slow_jobs_moved_the_loop_to_other_threads() -> None:
     ends: list[Any] = []
     loop, release = Loop(ends.append), threading.Event()
     loop.jobs += [(lambda: assert_(release.wait(PATIENCE_S)), lambda error: None)] * 3

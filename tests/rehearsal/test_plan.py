@@ -86,7 +86,7 @@ def changes(before, after):
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("is_keyed", [False, True])
-def test_plan_reports_counts_types_sums_and_examples_for_each_changed_path(is_keyed, tmp_path):
+def test_migration_plan_reports_counts_types_sums_and_examples_for_each_changed_field(is_keyed, tmp_path):
     path = backup_of(tmp_path / "b", is_keyed, [("a", 150), ("a", 25), ("b", 1)])
     assert "no differences" in rehearse(path, "Wallet").stdout
     assert "int -> int, sum 176 -> 0" in rehearse(path, "Zeroed").stdout
@@ -141,7 +141,7 @@ def test_plan_hides_a_value_from_which_a_secret_may_have_been_derived(before, af
     assert "4711" not in repr(changes(before, after))
 
 
-def test_plan_prints_no_per_field_line_if_only_one_dict_field_changed():
+def test_plan_omits_the_breakdown_by_dict_key_if_only_one_key_changed():
     plan = Plan()
     plan.compare(None, *(Instance("A", {"d": Pairs([("net", value)])}) for value in (1, 2)))
     _, example = _change_lines(plan.changes(), is_keyed=False)
@@ -203,13 +203,13 @@ class Containers(Wallet):
 
 
 @pytest.mark.slow
-def test_a_plan_names_the_class_of_a_container(tmp_path):
+def test_migration_plan_shows_container_types_such_as_set_tuple_and_deque(tmp_path):
     path = backup_of(tmp_path / "b", False, [("a", 1)])
     assert "set | frozenset | tuple | deque | list" in rehearse(path, "Containers").stdout
 
 
 @pytest.mark.slow
-def test_plan_reports_a_long_cyclic_linked_list_under_few_paths():
+def test_plan_groups_the_changes_in_a_long_cyclic_linked_list_by_field_instead_of_by_node():
     def ring(size, value):
         nodes = [Instance("Node", {"value": value}) for _ in range(size)]
         for position, node in enumerate(nodes):
@@ -391,7 +391,7 @@ class FewerTags(Tags):
 
 
 @pytest.mark.slow
-def test_plan_matches_set_members_by_value(tmp_path):
+def test_plan_compares_old_and_new_set_members_by_value_not_by_position(tmp_path):
     with VirtualCluster(Tags) as cluster:
         cluster.client.propose(["add", "d"])
         cluster.client.backup(tmp_path / "b")

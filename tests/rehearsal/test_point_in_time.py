@@ -170,7 +170,7 @@ def test_clusters_of_infers_a_missing_cluster_id_from_other_groups_in_the_same_b
 
 
 @pytest.mark.slow
-def test_restore_picks_its_own_clusters_archive_and_rejects_another_clusters_for_each_group(pair):
+def test_restore_uses_only_the_archive_of_the_backups_own_cluster(pair):
     ours, theirs = pair.archive / pair.cluster.hex(), pair.archive / ("0" * 32)
     shutil.copytree(ours, theirs)
     assert pair.restore().exit_code == 0
@@ -358,7 +358,7 @@ def test_restore_rejects_outcomes_changed_by_the_environment_unless_they_are_acc
 
 
 @pytest.mark.slow
-def test_outcome_mismatch_with_the_same_code_saves_no_progress_and_suggests_no_code_fix(tmp_path, monkeypatch):
+def test_replay_mismatch_under_unchanged_code_does_not_suggest_correcting_the_code(tmp_path, monkeypatch):
     monkeypatch.setenv("PRICE", "old")
     with Site(tmp_path, {"a": Priced}) as site:
         site.begin("one")
@@ -420,7 +420,7 @@ class Failing(Ledger):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("original", "fault"), [(Failing, "format"), (Ledger, "format"), (Ledger, "disk")])
-def test_machine_failure_during_replay_asks_for_the_original_code_only_if_that_could_help(tmp_path, original, fault):
+def test_failed_replay_asks_for_the_original_code_only_if_different_code_caused_the_failure(tmp_path, original, fault):
     with Site(tmp_path, {"a": original}) as site:
         site.begin("one")
         site.write("two")
@@ -431,7 +431,7 @@ def test_machine_failure_during_replay_asks_for_the_original_code_only_if_that_c
 
 
 @pytest.mark.slow
-def test_replay_resumes_only_from_the_users_own_progress_file_before_the_restore_point(site, monkeypatch):
+def test_replay_resumes_only_from_a_progress_file_that_the_same_user_saved(site, monkeypatch):
     saved, progress, point = site.root / "saved", site.root / "past.replay", site.entry("four").index
     assert site.restore("--before", point, "--save", saved, name="first").exit_code == 0
     shutil.copy(site.backup, progress)
@@ -608,7 +608,7 @@ def test_restore_of_several_groups_needs_only_one_run_per_code_version(
         assert restored_balances(site) == [first_balance, 31, 11]
 
 
-def test_restore_attempt_with_a_faulty_release_leaves_its_entries_for_the_fixed_code(tmp_path):
+def test_restore_with_fixed_code_reexecutes_entries_that_an_attempt_with_buggy_code_replayed(tmp_path):
     good, faulty = wallet(), wallet(deposit="self.balance += 2 * amount")
     with Site(tmp_path, install_in_groups(good)) as site:
         site.begin(["deposit", 1])

@@ -61,13 +61,13 @@ def advance(check, digest=-1, tracks=False):
 
 
 @pytest.mark.parametrize("differing", [seal(10, results=WRONG), seal(10, digest=WRONG), seal(10, OTHER, orders=WRONG)])
-def test_mismatch_in_any_seal_checksum_raises_not_reproduced(differing):
+def test_replay_raises_not_reproduced_if_a_result_order_or_state_checksum_differs_from_the_archive(differing):
     with pytest.raises(NotReproduced, match="differs"):
         advance(begun(differing), digest=7)
 
 
 @pytest.mark.parametrize("matching", [seal(10, orders=WRONG), seal(10, OTHER, True, orders=WRONG)])
-def test_order_checksum_is_ignored_for_the_same_code_or_an_unordered_seal(matching):
+def test_replay_ignores_result_order_if_the_code_is_the_same_or_the_archive_marks_it_unordered(matching):
     assert advance(begun(matching), tracks=True).confirmed == 10
 
 
@@ -83,17 +83,17 @@ def test_order_checksum_is_ignored_for_the_same_code_or_an_unordered_seal(matchi
         ({"results": -1}, {"tracks": True}, 10, False),
     ],
 )
-def test_different_code_is_confirmed_only_by_tracked_changes_or_a_digest_within_the_target(sums, own, target, is_shown):
+def test_replay_with_different_code_is_confirmed_only_by_a_state_digest_or_tracked_state_changes(sums, own, target, is_shown):
     check = advance(begun(seal(10, OTHER, **sums), target=target), **own)
     assert (check.doubt is None, check.confirmed, check.own_seal) == (is_shown, target if is_shown else FIRST, FIRST)
 
 
 @pytest.mark.parametrize(("target", "own_seal"), [(10, 10), (9, FIRST)])
-def test_own_seal_is_the_replaying_codes_last_seal_up_to_the_target(target, own_seal):
+def test_own_seal_is_the_last_replayed_index_whose_checksums_were_logged_by_the_same_code(target, own_seal):
     assert advance(begun(seal(10), target=target)).own_seal == own_seal
 
 
-def test_not_reproduced_names_the_code_of_the_first_unconfirmed_seal():
+def test_not_reproduced_error_names_the_code_of_the_first_entries_that_could_not_be_confirmed():
     check = advance(begun(seal(10, OTHER), seal(20, THIRD, results=WRONG)))
     with pytest.raises(NotReproduced) as stop:
         advance(check)
@@ -101,7 +101,7 @@ def test_not_reproduced_names_the_code_of_the_first_unconfirmed_seal():
 
 
 @pytest.mark.parametrize(("code", "own_seal"), [(OWN, 0), (THIRD, FIRST)])
-def test_mismatch_at_a_waiver_raises_and_resets_own_seal_unless_already_in_doubt(code, own_seal):
+def test_replay_raises_not_reproduced_if_it_differs_from_the_changed_outcomes_the_group_accepted(code, own_seal):
     check = advance(begun(seal(10, code), waiver(20), seal(20, OTHER, results=WRONG)))
     with pytest.raises(NotReproduced):
         advance(check)
@@ -109,12 +109,12 @@ def test_mismatch_at_a_waiver_raises_and_resets_own_seal_unless_already_in_doubt
 
 
 @pytest.mark.parametrize("code", [OWN, OTHER])
-def test_waived_mismatch_is_cleared_only_if_the_next_seal_is_from_the_replaying_code(code):
+def test_mismatch_that_the_group_accepted_is_cleared_only_if_the_replaying_code_ran_next(code):
     check = advance(begun(seal(10, results=WRONG), waiver(15), seal(20, code)))
     assert (advance(check).doubt is None) == (code is OWN)
 
 
-def test_schema_author_is_empty_for_waived_entries_and_for_stable_code():
+def test_schema_author_is_empty_for_entries_with_discarded_checksums_or_stable_transitions():
     check = begun(seal(10, results=WRONG), seal(20, OTHER), waiver(25), seal(30))
     assert check.schema_author(5) == OWN.id
     advance(check)
@@ -125,7 +125,7 @@ def test_schema_author_is_empty_for_waived_entries_and_for_stable_code():
 
 
 @pytest.mark.parametrize(("code", "index", "is_refused"), [(OTHER, 6, True), (OTHER, 5, False), (OWN, 6, False)])
-def test_accepted_mismatch_still_raises_if_another_codes_unwaived_entry_ran_unmigrated(code, index, is_refused):
+def test_accepting_changed_outcomes_does_not_cover_other_codes_entries_replayed_before_migrate(code, index, is_refused):
     check = begun(waiver(5), seal(10, code, results=WRONG), accepts=True)
     check.note_unmigrated(index)
     if is_refused:
@@ -135,13 +135,13 @@ def test_accepted_mismatch_still_raises_if_another_codes_unwaived_entry_ran_unmi
         assert advance(check).doubt is not None
 
 
-def test_seal_of_entries_already_in_the_backup_is_accepted_whatever_its_code():
+def test_entries_already_in_the_backup_count_as_verified_whichever_code_executed_them():
     check = begun(seal(10, OTHER), seal(20), start=10)
     assert (check.trail.verified, check.limit()) == (10, 20)
     assert advance(check).confirmed == 20
 
 
-def test_a_backup_from_before_the_first_seal_is_checked_from_that_seal_on():
+def test_replay_from_a_backup_older_than_outcome_checksums_is_verified_from_where_they_begin():
     assert begun(start=1).is_own(begun(start=1).start_author)
     check = begun((FIRST, Seal(Act.GRANT, OWN)), seal(10), start=1)
     assert (check.plain(), check.limit()) == (None, FIRST)
@@ -149,7 +149,7 @@ def test_a_backup_from_before_the_first_seal_is_checked_from_that_seal_on():
     assert advance(check).confirmed == 10
 
 
-def test_finish_requires_the_granted_code_for_entries_after_the_last_seal():
+def test_finish_raises_not_reproduced_if_other_code_executed_final_entries_without_checksums():
     check = begun((3, Seal(Act.GRANT, OTHER)), (8, Seal(Act.REVOKE, OWN)))
     check.finish(FIRST)
     check.finish(8)
@@ -157,11 +157,11 @@ def test_finish_requires_the_granted_code_for_entries_after_the_last_seal():
         check.finish(7)
 
 
-def test_later_seal_of_the_replaying_code_does_not_confirm_earlier_unconfirmed_entries():
+def test_later_matching_checksums_do_not_confirm_earlier_entries_that_other_code_executed():
     assert advance(advance(begun(seal(10, OTHER), seal(20)))).confirmed == FIRST
 
 
-def test_verified_index_advances_past_matching_seals_and_accepted_mismatches():
+def test_verified_index_advances_past_matching_checksums_and_accepted_mismatches():
     check = begun(seal(10), seal(20, OTHER), seal(30, results=WRONG), accepts=True)
     assert advance(check).trail.verified == 10
     check.note_unmigrated(15)
@@ -169,7 +169,7 @@ def test_verified_index_advances_past_matching_seals_and_accepted_mismatches():
     assert (advance(check).trail.verified, check.confirmed, check.own_seal) == (30, 20, 10)
 
 
-def test_resumed_seal_check_restores_the_previous_replays_code_and_grant():
+def test_resumed_replay_remembers_which_code_produced_its_state_and_which_ran_the_next_entries():
     check = begun((FIRST, Seal(Act.GRANT, OTHER)), start=1)
     check.reach_limit(False)
     saved = SimpleNamespace(snapshot=SimpleNamespace(index=FIRST), agreement=check.plain())

@@ -180,7 +180,7 @@ def fields_of(*objects):
     return {field.path: int(field.after.sum) for field in fields if field.after.sum}
 
 
-def test_plan_treats_record_keys_as_fields_but_not_lookup_table_keys():
+def test_plan_breaks_down_record_like_dicts_by_key_but_not_lookup_tables():
     names = [f"name{number}" for number in range(MOST_KEYS + 1)]
     assert fields_of(dict.fromkeys(names, 1)) == {}
     assert fields_of({"o1": {"net": 1}, "o2": {"net": 2}}) == {'a[*]["net"]': 3}
@@ -195,7 +195,7 @@ def test_plan_hides_a_dict_key_that_is_a_secret_in_any_object():
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("seed", range(10))
-def test_plan_bounds_the_number_of_dict_fields_and_their_sums_add_up(seed):
+def test_plan_limits_the_number_of_dict_fields_it_lists_without_losing_any_value_from_the_sums(seed):
     rng = random.Random(seed)
     widths = [rng.choice([2, 30, 90]), rng.choice([2, 30, 90]), 3]
     keys = [[str(rng.randrange(width)) for width in widths] for _ in range(400)]

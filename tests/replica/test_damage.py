@@ -98,7 +98,7 @@ def group(request):
 
 @pytest.mark.slow_cases
 @cases("role", ["leader", "follower"])
-def test_a_write_that_meets_damage_is_executed_once(group, role):
+def test_write_is_applied_exactly_once_even_if_one_replicas_state_files_are_unreadable(group, role):
     victim = getattr(group, role)
     group.machines[victim].is_unreadable = True
     assert group.client.propose(1) == 1001
@@ -116,7 +116,7 @@ def test_repaired_replica_has_no_repair_timers_left(group):
 
 
 @pytest.mark.slow_cases
-def test_a_read_that_meets_damage_is_answered_by_another_member_while_the_disk_keeps_failing(group):
+def test_read_is_answered_by_another_member_while_the_leaders_state_files_stay_unreadable(group):
     machine = group.machines[group.leader]
     machine.is_unreadable, machine.can_reset = True, False
     assert group.client.read(None) == 1000 and group.client.propose(1) == 1001
@@ -140,7 +140,7 @@ def test_local_read_waits_for_the_damaged_state_to_be_rebuilt(group):
 
 
 @pytest.mark.slow_cases
-def test_the_healthy_majority_overrules_a_damaged_leaders_seal_and_reports_the_entry(group):
+def test_healthy_majority_overrules_a_damaged_leaders_result_and_reports_answers_in_doubt(group):
     group.machines[group.leader].lose_a_write()
     entry = group.row(group.leader)["last"] + 1
     assert group.client.propose(1) == 901
@@ -155,7 +155,7 @@ def test_the_healthy_majority_overrules_a_damaged_leaders_seal_and_reports_the_e
 
 
 @pytest.mark.slow_cases
-def test_the_majority_does_not_wait_for_a_disk_that_keeps_failing(group):
+def test_majority_restores_the_correct_state_even_if_the_damaged_leader_cannot_be_repaired(group):
     group.machines[group.leader].lose_a_write()
     group.machines[group.leader].can_reset = False
     group.client.propose(1)
@@ -164,7 +164,7 @@ def test_the_majority_does_not_wait_for_a_disk_that_keeps_failing(group):
 
 
 @pytest.mark.slow_cases
-def test_rebuilt_replica_counts_toward_the_majority_that_overrules_its_seal(group):
+def test_rebuilt_replica_counts_toward_the_majority_that_overrules_its_earlier_wrong_result(group):
     group.cluster.kill(group.follower)
     group.machines[group.leader].lose_a_write()
     group.client.propose(1)
@@ -174,7 +174,7 @@ def test_rebuilt_replica_counts_toward_the_majority_that_overrules_its_seal(grou
 
 @pytest.mark.slow_cases
 @cases("restarts", [1, 2])
-def test_retraction_of_a_damaged_leaders_outcomes_survives_a_restart(group, restarts):
+def test_damaged_leaders_wrong_result_is_overruled_even_if_it_restarts_before_its_repair(group, restarts):
     group.cluster.kill(group.follower)
     group.machines[group.leader].lose_a_write()
     group.machines[group.leader].can_reset = False
@@ -198,7 +198,7 @@ def test_diverged_follower_finds_its_file_damage_instead_of_reporting_nondetermi
 
 
 @pytest.mark.slow_cases
-def test_undamaged_leaders_seal_is_not_overruled_by_the_majority(group):
+def test_followers_adopt_an_undamaged_leaders_result_even_if_they_all_computed_another(group):
     group.machines[group.leader].noise = 7
     assert group.client.propose(1) == 1008
     group.cluster.sleep(5)
@@ -207,7 +207,7 @@ def test_undamaged_leaders_seal_is_not_overruled_by_the_majority(group):
 
 
 @pytest.mark.slow
-def test_replicas_that_contradict_each_other_cannot_overrule_a_seal(group):
+def test_replicas_that_contradict_each_other_cannot_overrule_a_damaged_leaders_result(group):
     for noise, machine in enumerate(group.machines.values()):
         machine.noise = noise
     group.machines[group.leader].lose_a_write()
@@ -244,6 +244,6 @@ def test_recurring_damage_is_repaired_with_backoff(group):
     ("index", "is_edit", "count", "overruled"),
     [(5, False, 2, True), (6, False, 2, False), (5, True, 2, False), (5, False, 1, False)],
 )
-def test_seal_is_overruled_only_if_retracted_and_by_a_majority_with_identical_code(index, is_edit, count, overruled):
+def test_agreed_outcome_is_overruled_only_if_withdrawn_and_disputed_by_a_majority_with_the_same_code(index, is_edit, count, overruled):
     divergences = [Divergence(id, index, bytes(12), b"", "", is_edit) for id in range(count)]
     assert is_overruled(divergences, voters=3, retracted=5) == overruled

@@ -38,16 +38,16 @@ def differing(results=1, order=1, state=1, seal=b"seal", index=5):
         pytest.param(Divergence("n", 5, b"", b"seal"), True, id="no digest"),
     ],
 )
-def test_majority_overrules_a_seal_unless_two_of_its_members_contradict_each_other(other, overruled):
+def test_majority_overrules_a_damaged_members_outcome_unless_two_of_them_contradict_each_other(other, overruled):
     assert is_overruled([differing(), other], voters=3, retracted=5) is overruled
     assert is_overruled([other, differing()], voters=3, retracted=5) is overruled
 
 
-def test_half_of_the_voters_cannot_overrule_a_seal():
+def test_half_of_the_voters_cannot_overrule_a_damaged_members_outcome():
     assert not is_overruled([differing()] * 2, voters=4, retracted=5)
 
 
-def test_a_divergence_at_no_known_entry_is_not_explained_by_damage():
+def test_divergence_is_not_attributed_to_file_damage_if_its_entry_index_is_unknown():
     assert not is_explained(differing(index=0), retracted=5)
 
 
@@ -65,7 +65,7 @@ def test_repeated_damage_to_the_same_part_counts_as_one_finding_until_repaired()
     assert (damage.findings, damage.repairs, list(damage.problems())) == (1, 1, [])
 
 
-def test_entries_in_doubt_merge_into_one_range_and_expire_a_day_after_the_last_addition():
+def test_entries_in_doubt_status_shows_one_merged_range_until_a_day_after_it_last_grew():
     now = 0
     damage = Damage("group", lambda: now)
     damage.doubt(5, 5)
@@ -156,7 +156,7 @@ def replica(core):
     return Checked(core)
 
 
-def test_files_are_not_checked_without_a_scrub_or_suspected_damage(replica):
+def test_state_files_are_not_checked_unless_a_scrub_is_requested_or_damage_is_suspected(replica):
     replica.run()
     assert (replica.passes, replica.check.deadline()) == (0, NEVER)
 
@@ -189,7 +189,7 @@ def test_suspected_damage_restarts_a_running_scrub_at_full_speed(replica):
     assert (replica.passes, replica.verdicts, replica.damage.is_suspected) == (2, [True], False)
 
 
-def test_the_end_of_a_scrub_clears_no_suspicion_that_arose_during_it(replica):
+def test_damage_suspected_during_a_scrub_is_still_suspected_after_the_scrub_ends(replica):
     replica.reach_the_last_step()
     replica.damage.is_suspected = True
     run_here(*replica.steps.pop())
@@ -289,7 +289,7 @@ def test_no_file_check_step_runs_until_the_verify_state_files_call_returns(repli
     assert replica.check.is_running and not replica.steps
 
 
-def test_each_scrub_rereads_the_files_and_finding_damage_completes_it(replica):
+def test_second_scrub_rereads_the_files_and_counts_as_complete_when_it_finds_damage(replica):
     for replica.error in (None, StateDamaged("a bad page")):
         replica.reach_the_last_step()
         run_here(*replica.steps.pop())
@@ -304,7 +304,7 @@ def test_cancelled_file_check_restarts_from_the_beginning(replica):
     assert replica.passes == 2
 
 
-def test_file_check_that_failed_during_a_snapshot_load_at_the_same_index_restarts(replica):
+def test_file_check_restarts_instead_of_reporting_damage_if_it_fails_while_a_snapshot_is_loading(replica):
     replica.error = StateDamaged("the file is gone")
     replica.reach_the_last_step()
     replica.installer.loading = object()

@@ -38,7 +38,7 @@ def findings(d):
 
 
 @cases("limit", ["none", "size", "no links", "unreadable"])
-def test_only_the_damaged_files_of_the_first_finding_are_kept(tmp_path, monkeypatch, limit):
+def test_first_kept_copy_of_damaged_files_is_not_overwritten_by_a_later_repair_attempt(tmp_path, monkeypatch, limit):
     if limit in ("size", "no links"):
         monkeypatch.setattr(damaged_files, "_MAX_COPIED_BYTES", 0)
     if limit == "no links":

@@ -92,7 +92,7 @@ def test_rebuild_waits_while_the_files_are_being_read_or_the_replica_still_leads
     assert a.file_check.cancel.called
 
 
-def test_retraction_is_reported_every_heartbeat_while_the_disk_keeps_failing():
+def test_damaged_replica_reports_its_withdrawn_outcomes_every_heartbeat_while_the_disk_keeps_failing():
     a = Failing().fail(can_reset=False)
     a.failure.retry()
     for ms, told, due_ms in [(0, [3, 3], 100), (99, [], 100), (100, [3, 3], 200)]:
@@ -103,7 +103,7 @@ def test_retraction_is_reported_every_heartbeat_while_the_disk_keeps_failing():
 
 
 @cases(("log_end", "needed"), [(9, 5), (4, 4)])
-def test_the_retraction_lasts_until_a_proven_state_has_passed_the_old_log(log_end, needed):
+def test_repair_completes_only_when_the_rebuilt_state_is_verified_and_has_passed_the_old_log(log_end, needed):
     a = Failing().write("t t", commits=False).fail()
     a.failure.retry()
     a.raft.log = Mock(last_index=log_end)
@@ -118,7 +118,7 @@ def test_rebuild_resumes_after_a_restart():
     assert Failing(retracted=3).damage.is_rebuilding() and not Failing().damage.is_rebuilding()
 
 
-def test_damage_found_at_startup_retracts_the_recorded_outcomes():
+def test_damage_found_at_startup_starts_a_rebuild_and_withdraws_the_recorded_outcomes():
     a = Failing()
     a.replay.record.append(1, 3, 0, array("I"))
     a.given({"damage.files.exist": True}).failure.notice_damage_at_start("a bad page")
@@ -136,7 +136,7 @@ def test_rebuild_backoff_doubles_up_to_a_limit_and_resets_after_a_lasting_repair
 
 
 @cases(("kind", "refusals", "retracted"), [(StateDamaged, 0, 3), (OutOfSpace, 1, 0)])
-def test_a_rebuild_after_a_full_disk_refuses_the_waiting_reads_and_retracts_nothing(kind, refusals, retracted):
+def test_rebuild_after_a_full_disk_refuses_waiting_reads_but_withdraws_no_outcomes(kind, refusals, retracted):
     a = Failing()
     a.replay.expose = Mock()
     a.failure.stop(kind("why", lambda: True))
@@ -149,7 +149,7 @@ def test_a_rebuild_after_a_full_disk_refuses_the_waiting_reads_and_retracts_noth
     ("error", "has_handler", "is_repeated"),
     [(StateDamaged("a bad page"), True, True), (StateDamaged("a bad page"), False, False), (KeyError(1), True, False)],
 )
-def test_a_failed_read_is_repeated_only_if_it_has_reported_damage(error, has_handler, is_repeated):
+def test_failed_query_is_redirected_with_not_leader_only_if_it_reported_state_damage(error, has_handler, is_repeated):
     reported = []
     results = Results()
     results.on_damage = reported.append if has_handler else None

@@ -128,7 +128,7 @@ def test_fatal_entry_in_a_batch_is_identified_exactly_at_the_next_start(core: An
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("machine", [Fragile, FragileCounter, FragileBatches])
-def test_a_skipped_entry_fails_for_its_session_and_stays_skipped(core: Any, machine: Any) -> None:
+def test_skipped_write_raises_transition_failed_to_its_client_and_stays_skipped_after_restarts(core: Any, machine: Any) -> None:
     world = Mortal(core, machine)
     client = world.client()
     world.result(world.ask(client, {"add": 1}))
@@ -239,7 +239,7 @@ def test_skip_accepts_only_a_transition_that_this_node_has_not_executed(core: An
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("entry_by_entry", [False, True])
-def test_a_member_that_replays_the_whole_log_skips_the_entry_or_stops(
+def test_member_replaying_the_whole_log_also_skips_a_skipped_entry_or_stops_if_it_executed_it(
     core: Any, entry_by_entry: bool, has_seals: bool
 ) -> None:
     world = Mortal(core, Fragile)

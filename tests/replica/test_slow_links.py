@@ -101,7 +101,7 @@ def test_a_transfer_survives_lost_fragments_and_receipts(core):
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("piece", [64 << 10, 1 << 20])
-def test_a_snapshot_is_sent_once(core, piece):
+def test_snapshot_is_sent_only_once_over_a_slow_link(core, piece):
     world = SlowWorld(core, snapshot_entries=5, keep_entries=0, snapshot_piece_bytes=piece)
     world.cut = {world.follower}
     for size in [MB] + [1] * 12:
@@ -167,7 +167,7 @@ def test_peer_with_an_older_protocol_gets_unfragmented_items():
     assert lanes_of(1).pace("n2", items) == items
 
 
-def test_lanes_and_incomplete_items_are_bounded_in_bytes(monkeypatch):
+def test_send_queues_and_partly_received_messages_stay_within_their_byte_limits(monkeypatch):
     sender, receiver, item = lanes_of(), lanes_of(), (1, PIECE, bytes(MB))  # Replies wait in line instead.
     sender.pace("n2", [item] * 100)
     assert MB < sender.held()["bytes in lanes"] <= lanes.LANE_BYTES

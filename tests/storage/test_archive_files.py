@@ -96,7 +96,7 @@ def test_archive_reader_rejects_histories_that_differ_only_in_the_last_entry(tmp
         read(tmp_path)
 
 
-def test_archive_reader_prefers_the_leaders_timestamp_then_a_followers_then_a_late_one(tmp_path):
+def test_archive_reader_takes_an_entrys_timestamp_from_the_leader_before_any_follower(tmp_path):
     add(tmp_path, 1, 1, "a", 30, Source.LEADER)
     add(tmp_path, 1, 2, "b", 20, Source.FOLLOWER)
     add(tmp_path, 1, 2, "c", 25, Source.FOLLOWER)

@@ -62,7 +62,7 @@ def opened(path, is_quick):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
-def test_startup_with_a_bookmark_reads_two_files_and_finds_the_same_state_as_a_full_scan(tmp_path, seed):
+def test_startup_after_a_clean_shutdown_reads_only_two_files_and_matches_a_full_scan(tmp_path, seed):
     chance = random.Random(seed)
     for count in (60, 0, 1, 60, 60):
         run(tmp_path, chance, count)
@@ -71,7 +71,7 @@ def test_startup_with_a_bookmark_reads_two_files_and_finds_the_same_state_as_a_f
 
 
 @pytest.mark.parametrize("damaged", ["oldest", "newest", "bookmark", "empty bookmark"])
-def test_bookmark_is_ignored_after_it_or_any_journal_file_is_modified(tmp_path, damaged):
+def test_startup_scans_the_whole_journal_if_a_file_was_modified_after_a_clean_shutdown(tmp_path, damaged):
     run(tmp_path, random.Random(0))
     begins = opened(tmp_path, True)[0][1]["first_sequence"]
     file = tmp_path / {"oldest": name_of(min(begins), 0), "newest": name_of(max(begins), 0)}.get(damaged, BOOKMARK)

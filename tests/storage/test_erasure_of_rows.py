@@ -56,7 +56,7 @@ def has_secret(image):
     return any(SECRET in data for data in image.values())
 
 
-def test_crash_during_erase_loses_no_other_rows_and_erase_can_be_repeated():
+def test_crash_while_erasing_old_entries_from_disk_loses_no_other_data():
     files = RecordedFiles()
     storage = stored(files)
     assert has_secret(files.image)
@@ -72,7 +72,7 @@ def test_crash_during_erase_loses_no_other_rows_and_erase_can_be_repeated():
         assert not has_secret(restarted.image)
 
 
-def test_full_disk_postpones_erase_without_failing_commits():
+def test_full_disk_postpones_erasing_old_entries_without_failing_commits():
     files = RecordedFiles()
     storage = stored(files)
     files.fails = lambda what, number: OSError(errno.ENOSPC, "full") if what == "create" else None

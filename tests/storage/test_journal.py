@@ -151,7 +151,7 @@ def test_each_transaction_needs_exactly_one_write_and_one_sync() -> None:
 
 
 @pytest.mark.slow
-def test_journal_size_stays_within_twice_the_live_rows_plus_five_file_pairs() -> None:
+def test_journal_size_stays_within_twice_its_live_data_plus_a_fixed_overhead() -> None:
     files = RecordedFiles()
     opened = made(files)
     generator = random.Random(1)
@@ -168,7 +168,7 @@ def test_journal_size_stays_within_twice_the_live_rows_plus_five_file_pairs() ->
 
 
 @pytest.mark.usefixtures("small")
-def test_deleting_a_snapshot_frees_its_disk_space_and_keeps_small_rows_in_the_same_files() -> None:
+def test_deleting_a_snapshot_frees_its_disk_space_without_losing_other_rows() -> None:
     files, size, count = RecordedFiles(), 50_000, 200
     opened = made(files)
     opened.apply([Put("state", "idle", 0, b"kept")])

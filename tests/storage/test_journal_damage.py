@@ -68,7 +68,7 @@ def test_corrupt_records_can_still_be_repaired_after_garbage_collection(storage,
     assert_restorable(storage, log, tmp_path)
 
 
-def test_log_can_be_truncated_after_a_corrupt_entry_and_repaired_later(storage, log, tmp_path):
+def test_corrupt_entry_stays_repairable_when_later_entries_are_truncated(storage, log, tmp_path):
     flip(tmp_path, b"second")
     log.truncate(3)
     log.append(2, 1, b"other")

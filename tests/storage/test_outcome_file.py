@@ -29,14 +29,14 @@ def begun(file):
 
 
 @pytest.mark.parametrize(("index", "added", "kept"), [(2, [6], [5, 6]), (3, [6], [6]), (2, [], []), (1, [], [])])
-def test_index_gap_drops_earlier_checksums_in_memory_and_in_the_file(file, index, added, kept):
+def test_gap_in_applied_indexes_drops_the_earlier_result_checksums(file, index, added, kept):
     record = begun(file)
     record.append(1, 1, 0, array("I", [5]))
     record.append(index, index, 0, array("I", added))
     assert [*record.checksums] == [*Outcomes(file, 7).of("g").checksums] == kept
 
 
-def test_a_trim_drops_only_checksums_up_to_its_index(file):
+def test_trim_drops_result_checksums_only_up_to_the_given_index(file):
     (record := begun(file)).append(5, 7, 0, array("I", [5, 6, 7]))
     record.trim(3)
     record.trim(5)
@@ -44,26 +44,26 @@ def test_a_trim_drops_only_checksums_up_to_its_index(file):
 
 
 @pytest.mark.parametrize(("kind", "size"), [(_ROW_CLAIM, 4), (99, CLAIM.size)])
-def test_loading_skips_a_truncated_claim_row_and_an_unknown_row_kind(file, kind, size):
+def test_loading_the_result_checksum_file_skips_a_truncated_row_or_one_of_unknown_kind(file, kind, size):
     begun(file)
     file.append(_row(kind, bytes(size), group_number("g"), 9))
     assert (record := Outcomes(file, 7).of("g")).is_complete and not record.last
 
 
 @pytest.mark.parametrize("boot", [b"", b"known"])
-def test_unclosed_outcome_record_is_complete_only_if_the_host_has_a_boot_id(file, boot):
+def test_unclosed_result_checksum_file_is_trusted_only_if_a_boot_id_rules_out_a_host_reboot(file, boot):
     file.host_boot = boot
     begun(file)
     assert Outcomes(file, 7).of("g").is_complete == bool(boot)
 
 
-def test_outcome_file_with_an_unknown_format_version_is_ignored(file):
+def test_result_checksum_file_with_an_unknown_format_version_is_ignored(file):
     begun(file).append(1, 1, 0, array("I"))
     file.data = file.data.replace(b"outcomes 1", b"outcomes 2")
     assert not Outcomes(file, 7).of("g").last
 
 
-def test_reopening_and_restarting_leave_the_outcome_file_unchanged(file):
+def test_reopening_and_restarting_leave_the_result_checksum_file_unchanged(file):
     begun(file)
     before = file.read()
     Outcomes(file, 7).close()
@@ -73,7 +73,7 @@ def test_reopening_and_restarting_leave_the_outcome_file_unchanged(file):
     assert file.read() == before
 
 
-def test_outcome_file_is_synced_only_for_a_new_divergence_or_a_mark(file):
+def test_result_checksum_file_is_synced_only_for_a_new_divergence_or_an_entry_marked_to_skip(file):
     record = begun(file)
     for index in (5, 5, 0):
         record.set_diverged(index)
@@ -91,7 +91,7 @@ def test_repeated_write_errors_are_retried_rarely_and_logged_once(file, caplog):
 
 
 @pytest.mark.parametrize("durably", [False, True])
-def test_replace_syncs_file_and_directory_only_if_durable_and_close_is_idempotent(
+def test_replacing_the_result_checksum_file_syncs_it_and_its_directory_only_on_request(
     tmp_path, monkeypatch, request, durably
 ):
     place, synced = os.open(tmp_path, os.O_RDONLY), []
@@ -107,7 +107,7 @@ def test_replace_syncs_file_and_directory_only_if_durable_and_close_is_idempoten
 
 
 @pytest.mark.parametrize("platform", ["darwin", "linux"])
-def test_boot_of_host_uses_a_subprocess_only_on_macos(monkeypatch, platform):
+def test_reading_the_hosts_boot_id_uses_a_subprocess_only_on_macos(monkeypatch, platform):
     monkeypatch.setattr(outcome_file, "sys", SimpleNamespace(platform=platform))
     monkeypatch.setattr("subprocess.run", lambda *_, **__: SimpleNamespace(stdout=b"id\n"))
     assert (outcome_file.boot_of_host.__wrapped__() == b"id") == (platform == "darwin")

@@ -23,7 +23,7 @@ def written(file: OutcomeFile, count: int) -> Outcomes:
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_corrupt_outcome_file_loads_as_a_correct_prefix_marked_incomplete(seed: int) -> None:
+def test_corrupt_result_checksum_file_loads_as_a_correct_prefix_marked_incomplete(seed: int) -> None:
     chance = random.Random(seed)
     for _ in range(100):
         file = OutcomeFile()
@@ -38,7 +38,7 @@ def test_corrupt_outcome_file_loads_as_a_correct_prefix_marked_incomplete(seed: 
         assert list(record.checksums) == list(range(1, record.last + 1)) and not record.is_complete
 
 
-def test_outcome_file_stays_bounded_when_old_checksums_are_trimmed() -> None:
+def test_result_checksum_file_stays_bounded_when_old_checksums_are_trimmed() -> None:
     file = OutcomeFile()
     record = written(file, 0).of("g")
     for first in range(1, 2_000_000, 1_000):
@@ -48,7 +48,7 @@ def test_outcome_file_stays_bounded_when_old_checksums_are_trimmed() -> None:
     assert Outcomes(file, 7).of("g").last == record.last
 
 
-def test_a_full_disk_makes_the_record_incomplete_until_it_is_rewritten() -> None:
+def test_result_checksums_that_a_full_disk_kept_from_being_appended_are_written_at_close() -> None:
     class Full(OutcomeFile):
         def append(self, data: bytes) -> int:
             raise OSError(errno.ENOSPC, "full")

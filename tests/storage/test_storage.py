@@ -461,7 +461,7 @@ def test_peer_incarnations_persist_until_a_successful_commit_replaces_them(disk:
     assert list(opened.heard) == list(disk.open().heard) == [first, second]
 
 
-def test_node_row_from_an_early_release_without_peer_incarnations_opens(disk: Disk) -> None:
+def test_storage_opens_an_identity_row_in_the_format_of_an_early_release(disk: Disk) -> None:
     """The first versions wrote the node row in this form."""
     identity = disk.found().identity
     body = msgpack.packb([identity.node, identity.names_digest, identity.directory_id, identity.boot, identity.nonce])
@@ -1036,7 +1036,7 @@ def test_kill_9_of_a_writing_process_loses_no_acknowledged_commit(real_disk: Dis
 
 @pytest.mark.slow
 @pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGCONT], ids=["killed", "closed"])
-def test_startup_copies_the_journal_files_that_the_previous_process_left(real_disk: Disk, how: int) -> None:
+def test_startup_rewrites_the_previous_runs_journal_files_in_case_they_were_not_synced(real_disk: Disk, how: int) -> None:
     """After a failed sync, data that can be read may still be missing from the disk."""
     real_disk.found()
     real_disk.close()
@@ -1268,7 +1268,7 @@ def test_commit_cost_does_not_grow_with_the_log_length(real_disk: Disk, monkeypa
     assert costs[1] <= costs[0] + 50
 
 
-def test_load_with_repair_keeps_the_intact_prefix_and_records_the_last_acknowledged_entry(disk: Disk) -> None:
+def test_load_with_repair_keeps_the_entries_before_a_corruption_and_notes_the_last_lost_index(disk: Disk) -> None:
     opened = disk.found()
     block = block_of(1, [1, 1, 1, 2, 2, 2])
     ends = [len(block_of(1, [1, 1, 1, 2, 2, 2][:count])) for count in range(7)]
@@ -1296,7 +1296,7 @@ def test_load_with_repair_keeps_the_intact_prefix_and_records_the_last_acknowled
         disk.open().load(GROUP, repair=True)
 
 
-def test_second_corruption_during_a_repair_raises_the_repairs_target_term(disk: Disk) -> None:
+def test_second_corruption_during_a_repair_increases_the_term_that_the_repair_must_reach(disk: Disk) -> None:
     """Otherwise an intact entry of term 3 would end the repair, though the corrupt one was acknowledged too."""
     opened, block = disk.found(), block_of(1, [1, 3, 3])
     ends = [len(block_of(1, [1, 3, 3][:count])) for count in range(4)]

@@ -188,7 +188,7 @@ def open_transaction(site):
 
 
 @pytest.mark.slow
-def test_each_command_works_with_its_right_and_is_refused_without(site, tmp_path, monkeypatch):
+def test_each_cli_command_is_refused_unless_the_client_key_has_the_required_right(site, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     site.start("kv", "primitives", "queue", "sqlite", "objects", "bare", "empty")
     (tmp_path / "load.sql").write_text("CREATE TABLE u (x);")
@@ -219,7 +219,7 @@ def test_each_command_works_with_its_right_and_is_refused_without(site, tmp_path
 
 @pytest.mark.slow
 @pytest.mark.parametrize("other", ["default", "kv"])
-def test_status_picks_the_client_keys_group_and_backup_names_the_missing_right(site, tmp_path, other):
+def test_status_and_backup_with_a_single_group_key_name_the_missing_right_for_other_groups(site, tmp_path, other):
     site.start(other, "queue")
     done = site.run("web+queue=read", "status", "--json")
     assert json.loads(done.stdout)["group"] == "queue"
@@ -436,7 +436,7 @@ celery.Celery(broker="raftplug+" + sys.argv[1]).send_task("add")
 
 
 @pytest.mark.slow
-def test_django_sqlalchemy_and_celery_work_within_their_rights_and_name_a_missing_one(site):
+def test_django_sqlalchemy_and_celery_work_with_limited_keys_and_errors_name_the_missing_right(site):
     site.start("sqlite", "queue")
     succeeded(site.python("web+sqlite=write", DJANGO + "call_command('migrate')"))
     done = site.python("web+sqlite=read", DJANGO + READ)
@@ -524,7 +524,7 @@ def test_write_raises_outcome_unknown_if_its_key_is_revoked_before_the_retry(tmp
         assert node.read(None) == [1, 2]
 
 
-def test_idle_sql_view_lease_is_renewed_but_not_by_a_replayed_frame(tmp_path):
+def test_replayed_renewal_message_does_not_extend_the_lease_of_an_idle_sql_read_snapshot(tmp_path):
     with Deployment(tmp_path, {"a": "sqlite"}, peers=["n1"], key=CLUSTER_KEY) as deployment:
         node, frames = deployment.start("n1").nodes["n1"], []
         views = node.read(lambda machine: machine._readers.views)

@@ -13,7 +13,7 @@ from raftplug.outcomes import set_executed
 
 
 @pytest.mark.parametrize(("kind", "code"), [(InvalidArgument, 3), (QuotaExceeded, 8), (TooLarge, 3), (Unavailable, 14)])
-def test_status_of_an_error_with_unknown_outcome_is_unavailable_not_a_rejection(kind, code):
+def test_error_with_an_unknown_outcome_maps_to_grpc_unavailable_whatever_its_class(kind, code):
     refused = status_of(kind("a"))
     unknown = status_of(set_executed(kind("a"), None))
     assert refused[1] == code
@@ -21,7 +21,7 @@ def test_status_of_an_error_with_unknown_outcome_is_unavailable_not_a_rejection(
     assert unknown != refused
 
 
-def test_failure_to_build_the_response_header_has_an_unknown_outcome():
+def test_was_executed_is_none_if_building_the_etcd_response_header_fails():
     error = Unavailable("the node stops")
     assert was_executed(error) is False
     node = Mock(settings=Settings(), status=Mock(side_effect=error), read_async=AsyncMock())

@@ -14,7 +14,7 @@ from raftplug.testing import VirtualCluster
 
 
 @pytest.mark.parametrize(("quota", "kept"), [(16 * 2 * (1 + KEY_BYTES), b"ade"), (0, b"abcde")])
-def test_make_room_drops_only_implicit_dict_records_beyond_the_budget(quota, kept):
+def test_make_room_unregisters_only_automatically_registered_dicts_and_only_when_over_budget(quota, kept):
     formats = Formats()
     for prefix in b"a b c d e".split():
         formats.add(prefix, is_implicit=True)
@@ -23,7 +23,7 @@ def test_make_room_drops_only_implicit_dict_records_beyond_the_budget(quota, kep
     assert b"".join(formats.prefixes) == kept
 
 
-def test_a_full_store_refuses_the_record_of_a_new_dict_but_not_of_a_known_one():
+def test_full_store_refuses_to_register_a_new_dict_but_accepts_an_already_registered_one():
     with VirtualCluster("kv", Settings(max_state_bytes=1 << 20)) as cluster:
         kv = KV(cluster.client)
         kv.put(b"large", bytes((1 << 20) - 1_800))
@@ -33,7 +33,7 @@ def test_a_full_store_refuses_the_record_of_a_new_dict_but_not_of_a_known_one():
             Catalog(kv).record(b"b" * 1_000)
 
 
-def test_catalog_quotes_text_only_in_a_dict_even_if_entered_before_the_dict_existed():
+def test_text_values_are_displayed_with_quotes_only_under_the_prefix_of_a_distributed_dict():
     with VirtualCluster("kv") as cluster:
         kv, warned = KV(cluster.client), []
         catalog, puts = Catalog(kv), [put(b"d/early", b"False"), put(b"plain", b"green"), put(b"raw", b"\xff")]

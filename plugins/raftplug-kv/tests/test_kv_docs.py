@@ -32,7 +32,7 @@ def examples() -> Iterator[tuple[str, str]]:
                 yield line, output if output.endswith("\n") or not output else output + "\n"
 
 
-def test_every_example_prints_what_the_page_says(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_every_example_in_the_kv_docs_prints_its_documented_output(monkeypatch: pytest.MonkeyPatch) -> None:
     names: dict[str, Any] = {}
     with ThreeNodes(Machine) as three:
         monkeypatch.setenv("RAFTPLUG_REDIS", three.url)

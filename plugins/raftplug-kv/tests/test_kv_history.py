@@ -102,7 +102,7 @@ def test_slightly_lagging_watch_survives_compactions():
     assert b"secret" not in group.restart() and group.machine.due() is None
 
 
-def test_watch_of_an_unchanged_range_survives_compacted_deletes_in_bounded_memory():
+def test_watch_of_an_unchanged_range_stays_valid_after_deletes_of_other_keys_are_compacted():
     group = Group()
     for round in range(5):
         group.do("put_all", items=[[b"jobs/%d/%d" % (round, number), b""] for number in range(2_000)])
@@ -112,7 +112,7 @@ def test_watch_of_an_unchanged_range_survives_compacted_deletes_in_bounded_memor
     assert group.ask("watch", key=b"quiet/", range_end=b"quiet0", cursor=[2])[1]["events"] == []
 
 
-def test_revisions_skipped_by_a_restore_are_rejected_and_older_history_is_kept():
+def test_reading_a_revision_number_that_a_restore_jumped_over_raises_out_of_range():
     group = Group()
     group.do("put", key=b"a", value=b"old")
     group.restore(10**15)
@@ -132,7 +132,7 @@ def test_snapshot_in_layout_1_can_be_loaded(items):
     assert dict(streamed.query({"op": "texts"})["items"]) == dict(plain.query({"op": "texts"})["items"]) == items
 
 
-def test_snapshot_layout_2_is_written_before_the_upgrade_and_layout_5_is_rejected():
+def test_new_kv_machine_writes_the_old_snapshot_format_and_rejects_an_unknown_newer_one():
     assert b"".join(Machine().stream_snapshot(1, 1)) == b"".join(map(msgpack.packb, [None, [0, []], [1, -1, 2, 0]]))
     with pytest.raises(ValueError, match="layout 5"):
         Machine().load_snapshot(1, 1, iter([msgpack.packb({"layout": 5})]))
@@ -147,7 +147,7 @@ def test_bytes_key_put_that_the_first_release_rejected_is_still_rejected_on_repl
         Machine().apply_at({"op": "put", "key": b"a", "value": b""}, at)
 
 
-def test_kv_class_without_a_client_is_a_deprecated_subclassable_state_machine():
+def test_subclassing_kv_as_a_state_machine_still_works_with_a_deprecation_warning():
     class Doubling(KV):
         def apply_transition(self, transition):
             return super().apply_transition({**transition, "value": 2 * transition["value"]})

@@ -23,7 +23,7 @@ def virtual():
 
 
 @pytest.mark.parametrize(("version", "kept"), [(3, 76), (4, 1_100)])
-def test_empty_dict_records_are_evicted_at_version_3_but_kept_at_version_4(version, kept):
+def test_empty_dicts_are_evicted_from_the_catalog_at_machine_version_3_but_kept_at_version_4(version, kept):
     machine = Machine()
     at = ApplyContext()
     at.version = version
@@ -34,7 +34,7 @@ def test_empty_dict_records_are_evicted_at_version_3_but_kept_at_version_4(versi
 
 
 @pytest.mark.parametrize("version", [3, 4])
-def test_batch_skips_a_request_with_an_oversized_response_from_version_4(version):
+def test_batch_skips_a_request_with_an_oversized_response_at_machine_version_4_but_not_3(version):
     machine = Machine()
     at = ApplyContext()
     at.version = version
@@ -49,7 +49,7 @@ def test_batch_skips_a_request_with_an_oversized_response_from_version_4(version
 
 
 @pytest.mark.slow
-def test_a_dropped_dict_is_recorded_again_when_it_is_used(virtual):
+def test_dropped_dict_reappears_in_the_catalog_when_it_is_used_again(virtual):
     kv = KV(virtual.client)
     flags = DistributedDict(virtual.client, "flags/")
     flags["beta"] = True
@@ -125,7 +125,7 @@ def test_closing_a_watch_ends_the_task_that_waits_for_it(virtual, make, by_threa
     virtual.run(run())
 
 
-def test_new_dict_records_evict_only_empty_undeclared_dicts():
+def test_full_catalog_evicts_only_dicts_that_are_empty_and_were_registered_automatically():
     machine, restarted, at = Machine(), Machine(), ApplyContext()
     at.version, at.max_state_bytes = 5, 64 << 10
     machine.upgraded(at)
@@ -142,7 +142,7 @@ def test_new_dict_records_evict_only_empty_undeclared_dicts():
 
 
 @pytest.mark.slow
-def test_dicts_that_are_read_or_emptied_leave_few_records(virtual):
+def test_catalog_stays_small_when_many_dicts_are_only_read_or_emptied(virtual):
     for number in range(140):
         visitor = DistributedDict(virtual.client, f"{number:01000}/")
         if number % 2:
@@ -152,7 +152,7 @@ def test_dicts_that_are_read_or_emptied_leave_few_records(virtual):
 
 
 @pytest.mark.slow
-def test_a_group_at_an_earlier_version_still_records_dicts(monkeypatch):
+def test_reading_a_dict_adds_it_to_the_catalog_at_the_older_machine_version_4(monkeypatch):
     monkeypatch.setattr(Machine, "version", 4)
     with VirtualCluster(Machine) as cluster:
         cluster.sleep(2)

@@ -48,7 +48,7 @@ def test_after_a_restart_an_old_lease_does_not_delete_a_key_that_was_put_again()
 
 
 @pytest.mark.parametrize(("count", "versions"), [(2_000, 1), (200, 30), (1, 300)])
-def test_loaded_key_blocks_and_saved_snapshot_parts_are_bounded_in_size(monkeypatch, count, versions):
+def test_store_is_loaded_and_saved_in_chunks_of_bounded_size(monkeypatch, count, versions):
     monkeypatch.setattr("raftplug_kv.store._RAW_BYTES", 1_000)
     store = Store()
     store.restore(parts_of([b"%04d" % number for number in range(count)], versions), [])

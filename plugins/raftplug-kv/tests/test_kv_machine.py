@@ -218,7 +218,7 @@ def test_set_snapshot_rejects_foreign_data_and_changes_nothing(data: Any) -> Non
 
 @pytest.mark.slow
 @given(values, values)
-def test_same_is_true_exactly_for_equal_plain_data(a: Any, b: Any) -> None:
+def test_value_comparison_is_true_exactly_for_equal_plain_data(a: Any, b: Any) -> None:
     assert same(a, copy.deepcopy(a))
     assert same(a, b) is same(b, a) is (canonical(a) == canonical(b))
 
@@ -227,12 +227,12 @@ def test_same_is_true_exactly_for_equal_plain_data(a: Any, b: Any) -> None:
     ("a", "b"),
     [(True, 1), (1, 1.0), ("1", b"1"), ([True], [1]), ([], {}), (None, False), ({"a": None}, {"b": None})],
 )
-def test_same_distinguishes_values_of_different_types(a: Any, b: Any) -> None:
+def test_value_comparison_distinguishes_values_of_different_types(a: Any, b: Any) -> None:
     assert not same(a, b)
 
 
 @pytest.mark.parametrize(("a", "b"), [(math.nan, math.nan), ({"a": 1, "b": [2]}, {"b": [2], "a": 1}), (0.0, -0.0)])
-def test_same_ignores_dict_order_and_the_sign_of_zero_and_equates_nans(a: Any, b: Any) -> None:
+def test_value_comparison_ignores_dict_order_and_the_sign_of_zero_and_equates_nans(a: Any, b: Any) -> None:
     assert same(a, b)
 
 
@@ -282,7 +282,7 @@ def test_watch_returns_whole_revisions_and_its_cursor_works_on_another_replica()
         other.query({**query, "cursor": cursor})
 
 
-def test_a_txn_that_changes_a_key_twice_has_both_events() -> None:
+def test_watch_reports_both_events_of_a_txn_that_changes_a_key_twice() -> None:
     """Found by `etcd_oracle.py --seed 92`: etcd allows it in different nested txns."""
     machine = KV()
     machine.apply_transition({"op": "put", "key": b"a", "value": b"1"})

@@ -36,7 +36,7 @@ def test_each_snapshot_of_a_mirror_keeps_its_revision(seed):
         assert copy._bytes == advanced(source, source.defaults(), stored)._bytes
 
 
-def test_small_changes_seldom_copy_the_keys_of_a_mirror():
+def test_mirror_does_not_copy_all_its_keys_for_each_small_change():
     source = _Prefix(b"", MAX_BYTES, _raw, {})
     copies = [advanced(source, source.defaults(), {b"%d" % number: b"" for number in range(10_000)})]
     for number in range(250):
@@ -90,7 +90,7 @@ def test_a_watch_as_the_first_call_of_a_client_reports_no_outage(caplog):
 
 
 @pytest.mark.parametrize("has_quorum", [True, False])
-def test_watch_responses_are_sent_in_waves_between_heartbeats_even_without_a_quorum(monkeypatch, has_quorum):
+def test_leader_answers_many_watchers_in_small_batches_with_peer_messages_in_between(monkeypatch, has_quorum):
     def drops(source, target, frame):
         if source == leader and (sent or (b"news" in frame and target[0] == "~")):
             sent.append(target[0])

@@ -51,7 +51,7 @@ def read_in_pages(cluster, request, node="n1"):
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("page_bytes", [2000, reads.PAGE_BYTES])
-def test_pages_match_a_range_query_and_build_at_most_one_extra_row(cluster, answered, monkeypatch, page_bytes):
+def test_paged_read_returns_the_same_result_as_one_range_query_and_fetches_at_most_one_extra_row(cluster, answered, monkeypatch, page_bytes):
     monkeypatch.setattr(reads, "PAGE_BYTES", page_bytes)
     monkeypatch.setattr(reads, "_FILTERED_KEYS", 170)
     chance = Random(page_bytes)
@@ -71,7 +71,7 @@ def test_pages_match_a_range_query_and_build_at_most_one_extra_row(cluster, answ
         assert sum(len(page["kvs"]) for _, _, page in answered) == len(response["kvs"]) + extra, request
 
 
-def test_pages_send_a_limit_only_to_the_replica_of_their_own_node(cluster, answered):
+def test_paged_read_by_a_node_sends_its_limit_field_only_to_that_nodes_own_replica(cluster, answered):
     # Nodes up to release 0.9.2 reject the field, and any other node may be one of them.
     for id, node in cluster.nodes.items():
         answered.clear()
@@ -81,7 +81,7 @@ def test_pages_send_a_limit_only_to_the_replica_of_their_own_node(cluster, answe
         assert node.read(lambda own, machine=machine: own is machine)
 
 
-def test_async_kv_sends_no_limit_in_a_page_query(cluster, answered):
+def test_async_kv_applies_a_range_limit_itself_instead_of_sending_it_in_page_queries(cluster, answered):
     store = AsyncKV(cluster.client, 60)
     # These values exceed the size of one response, so the client falls back to pages even for a range with a limit.
     for n in range(12):

@@ -53,7 +53,7 @@ def test_one_log_entry_renews_at_most_200_leases():
         assert not any(lease.lost.done() for lease in leases)
 
 
-def test_etcd_lease_renewals_are_split_into_small_concurrent_entries():
+def test_renewal_of_500_etcd_leases_is_split_into_concurrent_proposals_of_at_most_200():
     async def renew():
         proposed = []
 

@@ -35,7 +35,7 @@ class Group:
         return b"".join(self.machine.stream_snapshot(1, 1)), self.machine.digest(), self.machine.state_sizes()
 
 
-def test_history_size_stays_at_or_slightly_above_history_bytes():
+def test_retained_history_stays_at_or_slightly_above_the_history_bytes_setting():
     group = Group()
     group.at.history_bytes = 1_000_000
     for number in range(400):
@@ -67,7 +67,7 @@ def test_history_and_state_limits_are_not_enforced_at_machine_version_1():
     assert group.ask("range", key=b"a", revision=2)["count"]
 
 
-def test_a_store_above_its_quota_refuses_growth_and_nothing_else():
+def test_store_above_its_quota_refuses_only_writes_that_would_grow_it():
     group, put = Group(), {"op": "put", "key": b"new", "value": bytes(500)}
     delete = {"op": "delete_range", "key": b"000000", "range_end": b"000002"}
     group.fill(10, 100)
@@ -98,7 +98,7 @@ def test_a_store_above_its_quota_refuses_growth_and_nothing_else():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
-def test_key_blocks_and_deferred_cleanup_do_not_affect_responses_or_snapshots(seed, monkeypatch):
+def test_reads_watches_and_snapshots_stay_correct_under_random_writes_with_tiny_internal_limits(seed, monkeypatch):
     for name in ("blocks._MAX_KEYS", "blocks._SHORT", "machine._SWEEP_KEYS", "store._MANY", "store._FEW"):
         monkeypatch.setattr(f"raftplug_kv.{name}", 8 if "MOST" in name else 3)
     random, group, restarted = Random(seed), Group(), Group()
@@ -135,7 +135,7 @@ def test_key_blocks_and_deferred_cleanup_do_not_affect_responses_or_snapshots(se
 
 
 @pytest.mark.slow
-def test_large_delete_is_one_revision_freed_in_steps_and_keys_add_few_gc_objects():
+def test_large_range_delete_takes_one_revision_and_is_cleaned_up_over_several_ticks():
     gc.collect()
     group, objects = Group(), len(gc.get_objects())
     group.fill(8_000, 10)

@@ -49,7 +49,7 @@ def test_mirror_or_watch_warns_once_in_an_outage_and_logs_its_recovery(cluster, 
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("offset", [0.8, 0.6, 0.4, 0.2])
-def test_a_mirror_warns_only_once_wherever_in_its_poll_the_outage_begins(cluster, caplog, offset):
+def test_mirror_warns_once_per_outage_regardless_of_when_the_outage_begins(cluster, caplog, offset):
     # The client checks for outages once a second.  The offset shifts the mirror's polls against those checks.
     cluster.client.info()
     cluster.sleep(offset)

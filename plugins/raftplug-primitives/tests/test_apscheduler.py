@@ -90,7 +90,7 @@ def test_scheduler_runs_jobs_only_while_its_process_leads_the_election() -> None
 
 
 @pytest.mark.parametrize("is_running", [False, True])
-def test_leader_only_runs_jobs_with_an_async_election(client, is_running):
+def test_scheduler_wrapped_in_leader_only_runs_jobs_when_given_an_async_election(client, is_running):
     scheduler, ran = BackgroundScheduler(), threading.Event()
     if is_running:
         scheduler.start()

@@ -89,7 +89,7 @@ class Two:
 
 
 @pytest.mark.parametrize("late_ms", [500, 600])
-def test_late_renewal_response_neither_outlasts_the_lease_nor_revives_an_expired_lock(late_ms: int) -> None:
+def test_two_clients_never_both_believe_they_hold_a_lock_if_a_renewal_response_is_delayed(late_ms: int) -> None:
     two = Two(ttl=1)
     world, first = two.world, two.first
     two.until(lambda: not first.asked.done())  # A renewal is in flight.
@@ -110,7 +110,7 @@ def test_holder_assumes_the_shorter_ttl_if_the_response_to_extend_is_lost() -> N
 
 
 @pytest.mark.slow
-def test_acquire_survives_an_outage_and_an_observer_raises_unavailable_then_resumes():
+def test_pending_acquire_and_observe_both_resume_after_an_outage():
     two, seen = Two(ttl=1), []
     world, late = two.world, two.second
     observer = AsyncObserver(late, {"op": "map", "name": "map/m"}, None, dict)

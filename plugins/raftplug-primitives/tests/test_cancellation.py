@@ -111,7 +111,7 @@ class Calls:
 @pytest.mark.parametrize("is_free", [True, False])
 @pytest.mark.parametrize("name", CALLS)
 @pytest.mark.slow
-def test_async_acquire_cancelled_at_any_point_leaves_no_ticket(name: str, is_free: bool) -> None:
+def test_async_acquire_cancelled_at_any_point_leaves_no_holder_or_waiter_behind(name: str, is_free: bool) -> None:
     resource, call = CALLS[name]
 
     async def run() -> int:
@@ -132,7 +132,7 @@ def test_async_acquire_cancelled_at_any_point_leaves_no_ticket(name: str, is_fre
     assert asyncio.run(run()) > 10
 
 
-def test_async_with_raises_not_acquired_whenever_lock_cancel_ends_the_wait() -> None:
+def test_async_with_lock_raises_not_acquired_if_cancel_is_called_while_it_waits() -> None:
     async def enter(lock: AsyncLock) -> None:
         async with lock:
             pytest.fail("another client holds it")
@@ -155,7 +155,7 @@ def test_async_with_raises_not_acquired_whenever_lock_cancel_ends_the_wait() -> 
 @pytest.mark.slow
 @pytest.mark.parametrize("renew", [True, False])
 @pytest.mark.parametrize("is_free", [True, False])
-def test_lock_cancel_at_any_point_of_acquire_leaves_no_stray_ticket(is_free: bool, renew: bool) -> None:
+def test_lock_cancel_at_any_point_of_acquire_leaves_no_orphaned_holder_or_waiter(is_free: bool, renew: bool) -> None:
     async def run() -> int:
         calls, turns, is_held = Calls(), 0, False
         while not is_held:
@@ -205,7 +205,7 @@ def test_async_queue_get_cancelled_at_any_point_leaves_the_item_in_the_queue(que
 
 
 @pytest.mark.slow
-def test_cancelled_acquire_leaves_no_ticket_when_lost_messages_are_retried() -> None:
+def test_cancelled_acquire_leaves_no_holder_or_waiter_behind_despite_message_loss() -> None:
     async def run() -> None:
         calls = Calls()
         for turns in range(40):

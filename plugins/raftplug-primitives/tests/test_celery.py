@@ -157,7 +157,7 @@ def test_beat_task_that_failed_to_send_stays_due_and_does_not_block_other_tasks(
 
 
 @pytest.mark.slow
-def test_standby_beat_survives_errors_and_warns_once_if_another_app_shares_its_name(three, caplog):
+def test_standby_celery_beat_warns_once_if_a_different_app_leads_under_the_same_name(three, caplog):
     leader, blocked = overdue(three, "same", "a"), overdue(three, "same", "b")
     named = overdue(three, "same", "b", raftplug_name="other")
     with patch.object(Election, "campaign", side_effect=SessionExpired("evicted")):
@@ -204,7 +204,7 @@ def test_beat_scheduler_raises_improperly_configured_without_raftplug_redis() ->
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("is_brokers", "kind"), [(True, dict), (True, UserDict), (False, dict)])
-def test_broker_use_ssl_applies_only_to_the_brokers_redis(is_brokers, kind, tmp_path):
+def test_celery_broker_use_ssl_setting_is_used_only_if_raftplug_shares_the_brokers_redis(is_brokers, kind, tmp_path):
     with shapes.Single(tmp_path, "tls" if is_brokers else "plain") as shape:
         bare = shape.url.partition("?")[0]
         app = Celery(

@@ -19,7 +19,7 @@ def test_client_close_releases_a_lock_or_election_only_with_release_on_close(vir
     assert kind(virtual.client, "a").acquire(0) == releases
 
 
-def test_client_close_dequeues_a_release_on_close_waiter_which_raises_unavailable(virtual):
+def test_client_close_withdraws_a_pending_acquire_of_a_release_on_close_lock(virtual):
     holder = Lock(virtual.client, "a")
     holder.acquire()
     with virtual.client._another() as client:
@@ -51,7 +51,7 @@ def test_client_close_releases_a_lock_despite_a_raft_leader_failover(virtual):
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("repair_s", [0, 1, 600])
-def test_client_close_waits_only_for_finish_before_close_futures_up_to_its_limit(virtual, repair_s):
+def test_client_close_waits_a_bounded_time_and_only_for_futures_passed_to_finish_before_close(virtual, repair_s):
     with virtual.client._another() as client:
         client.sleep_async(600)
         finish_before_close(client, client.sleep_async(repair_s))
@@ -60,7 +60,7 @@ def test_client_close_waits_only_for_finish_before_close_futures_up_to_its_limit
 
 
 @pytest.mark.slow
-def test_client_close_releases_a_lock_whose_release_has_only_stopped_the_renewal(virtual):
+def test_client_close_releases_a_lock_that_another_thread_has_only_begun_to_release(virtual):
     with virtual.client._another() as client:
         lock = Lock(client, "a", ttl=600, release_on_close=True)
         lock.acquire()

@@ -41,7 +41,7 @@ def test_job_that_lost_a_shared_lock_never_acts_as_the_next_holder_in_random_run
 
 
 @pytest.mark.parametrize("seed", [50, 102, 212, 250, 1053])
-def test_job_given_another_jobs_lost_lock_never_acts_as_a_later_holder(virtual, seed):
+def test_job_that_lost_a_shared_lock_never_acts_as_a_later_holder_for_regression_seeds(virtual, seed):
     run_seed(virtual, seed)
 
 
@@ -72,7 +72,7 @@ def test_helper_thread_holds_a_reacquired_lock_only_if_the_acquirer_saw_the_loss
     assert caplog.text.count("its own Lock object") == (not notice)
 
 
-def test_thread_pool_that_was_idle_at_a_lock_loss_holds_the_next_acquisition(client):
+def test_is_held_is_true_in_a_pool_thread_that_was_idle_while_the_lock_was_lost_and_reacquired(client):
     lock = Lock(client, "pool")
     with ThreadPoolExecutor(1) as pool:
         thread = pool.submit(threading.current_thread).result()
@@ -86,7 +86,7 @@ def test_thread_pool_that_was_idle_at_a_lock_loss_holds_the_next_acquisition(cli
 
 @pytest.mark.parametrize("kind", [queue.Queue, queue.SimpleQueue, Inbox])
 @pytest.mark.parametrize("sees_loss", [True, False])
-def test_worker_threads_hold_a_reacquired_lock_if_seen_idle_or_one_saw_the_loss(client, kind, sees_loss):
+def test_is_held_is_true_in_workers_after_reacquisition_if_they_were_idle_or_one_saw_the_loss(client, kind, sees_loss):
     lock, inboxes, results = Lock(client, f"standing {kind} {sees_loss}", ttl=1), [kind(), kind()], queue.Queue()
 
     def work(inbox):
@@ -111,7 +111,7 @@ def test_worker_threads_hold_a_reacquired_lock_if_seen_idle_or_one_saw_the_loss(
 
 
 @pytest.mark.parametrize("case", ["standing", "started for it", "within its job"])
-def test_signalled_thread_holds_a_reacquired_lock_only_if_long_lived_and_between_jobs(client, case):
+def test_is_held_is_true_after_reacquisition_only_in_a_long_lived_worker_that_was_between_jobs(client, case):
     lock, signal, results = Lock(client, f"signal {case}", ttl=1), threading.Semaphore(0), queue.Queue()
 
     def work():
@@ -133,7 +133,7 @@ def test_signalled_thread_holds_a_reacquired_lock_only_if_long_lived_and_between
     assert results.get() == (case == "standing")
 
 
-def test_queue_consumer_task_that_saw_the_lock_loss_holds_the_next_acquisition(virtual):
+def test_is_held_turns_true_again_in_a_queue_consumer_task_when_a_lost_lock_is_reacquired(virtual):
     lock, jobs, held = AsyncLock(virtual.client, "standing", ttl=1), asyncio.Queue(), []
 
     async def work():
@@ -154,7 +154,7 @@ def test_queue_consumer_task_that_saw_the_lock_loss_holds_the_next_acquisition(v
 
 
 @pytest.mark.parametrize("through", [asyncio.shield, partial(asyncio.wait_for, timeout=5), asyncio.create_task])
-def test_worker_task_releasing_via_a_subtask_does_not_release_the_next_acquisition(virtual, through):
+def test_stale_task_cannot_release_a_reacquired_lock_by_calling_release_in_a_subtask(virtual, through):
     lock = AsyncLock(virtual.client, "shielded")
 
     async def request():
@@ -173,7 +173,7 @@ def test_worker_task_releasing_via_a_subtask_does_not_release_the_next_acquisiti
 
 
 @pytest.mark.parametrize("kind", [ThreadPoolExecutor, ThreadPool])
-def test_pool_job_that_polls_its_lost_lock_never_holds_the_next_acquisition(client, kind):
+def test_is_held_stays_false_in_a_running_pool_job_after_its_lost_lock_is_reacquired(client, kind):
     lock, gate, results = Lock(client, f"polled {kind}"), Gate(), queue.Queue()
     with kind(1) as pool:
         submit = pool.apply_async if kind is ThreadPool else pool.submit
@@ -213,7 +213,7 @@ def test_worker_thread_sees_the_new_token_when_it_starts_its_next_job_after_a_lo
 
 
 @pytest.mark.parametrize("is_queued", [True, False])
-def test_busy_pool_call_releases_a_reacquired_lock_only_if_submitted_after_the_grant(client, is_queued):
+def test_pool_call_can_release_a_reacquired_lock_only_if_submitted_after_the_reacquisition(client, is_queued):
     lock, gate = Lock(client, f"busy {is_queued}"), Gate()
     with ThreadPoolExecutor(1) as pool:
         lock.acquire()
@@ -228,7 +228,7 @@ def test_busy_pool_call_releases_a_reacquired_lock_only_if_submitted_after_the_g
 
 
 @pytest.mark.parametrize("case", ["job", "bystander", "item", "released"])
-def test_stale_jobs_first_release_or_consume_spares_what_its_scheduler_reacquired(client, caplog, case):
+def test_first_release_or_consume_by_a_stale_job_returns_false_after_another_thread_reacquires(client, caplog, case):
     gate = Gate()
     if case == "item":
         shared = LockingQueue(client, "scheduled", ttl=1, renew=False)
@@ -258,7 +258,7 @@ def test_stale_jobs_first_release_or_consume_spares_what_its_scheduler_reacquire
     assert caplog.text.count("may still work") == is_refused
 
 
-def test_lost_rlock_reentered_by_an_ended_thread_does_not_hide_the_next_token(virtual):
+def test_new_thread_sees_the_current_rlock_token_after_an_ended_thread_lost_the_lock(virtual):
     lock = RLock(virtual.client, "reentered")
     virtual.spawn(lambda: [lock.acquire() for _ in range(3)]).result()
     lock.break_lock()
@@ -282,7 +282,7 @@ def test_task_releasing_its_lost_lock_through_shield_logs_no_warning(virtual, ca
     assert "may still work" not in caplog.text
 
 
-def test_replaced_acquisitions_are_remembered_only_while_their_jobs_are_unfinished(virtual):
+def test_lock_remembers_a_lost_acquisition_only_while_a_job_started_under_it_still_runs(virtual):
     lock = Lock(virtual.client, "aged", ttl=1)
 
     def job():
@@ -303,7 +303,7 @@ def test_replaced_acquisitions_are_remembered_only_while_their_jobs_are_unfinish
 
 @pytest.mark.parametrize("is_task", [True, False])
 @pytest.mark.parametrize("case", ["job", "late job", "checks once", "polls", "standing", "started later", "bystander"])
-def test_release_after_reacquisition_returns_false_only_for_a_job_of_the_lost_lock(virtual, is_task, case):
+def test_release_of_a_reacquired_lock_returns_false_only_in_a_job_begun_under_the_lost_one(virtual, is_task, case):
     lock = (AsyncLock if is_task else Lock)(virtual.client, "replaced", ttl=1)
 
     async def token():
@@ -409,7 +409,7 @@ def test_holder_keeps_its_lost_token_after_a_nested_acquire_and_release(virtual,
     assert lock.locked()
 
 
-def test_job_keeps_its_lost_token_if_the_acquirer_only_registered_a_lost_callback(virtual):
+def test_running_job_keeps_the_old_token_after_reacquisition_despite_a_callback_on_lock_lost(virtual):
     lock = Lock(virtual.client, "callback")
     lock.acquire()
     token = lock.token
@@ -421,7 +421,7 @@ def test_job_keeps_its_lost_token_if_the_acquirer_only_registered_a_lost_callbac
 
 
 @pytest.mark.parametrize("job_is", ["started for it", "seen at work", "unknown"])
-def test_helper_holds_a_reacquired_lock_once_the_thread_started_for_the_old_releases(virtual, job_is):
+def test_is_held_is_true_in_a_helper_after_reacquisition_once_the_stale_job_has_called_release(virtual, job_is):
     lock = Lock(virtual.client, "late")
 
     async def is_held():
@@ -445,7 +445,7 @@ def test_helper_holds_a_reacquired_lock_once_the_thread_started_for_the_old_rele
 
 
 @pytest.mark.parametrize("is_queued", [True, False])
-def test_executor_helper_holds_a_reacquired_lock_after_a_running_not_a_queued_release(client, is_queued):
+def test_is_held_is_true_in_a_pool_helper_after_a_stale_release_only_if_that_job_was_running(client, is_queued):
     lock, gate, later = Lock(client, f"late call {is_queued}"), Gate(), Gate()
     with ThreadPoolExecutor(2) as pool:
         lock.acquire()
@@ -464,7 +464,7 @@ def test_executor_helper_holds_a_reacquired_lock_after_a_running_not_a_queued_re
 
 @pytest.mark.parametrize("runs_in", ["thread", "executor"])
 @pytest.mark.parametrize("kind", [queue.Queue, Inbox])
-def test_worker_seen_waiting_at_its_queue_during_reacquisition_releases_the_new_lock(client, runs_in, kind):
+def test_worker_blocked_on_a_standard_queue_during_reacquisition_can_release_the_new_lock(client, runs_in, kind):
     lock, inbox, results = Lock(client, f"follower {runs_in} {kind}", ttl=1), kind(), queue.Queue()
 
     def work():
@@ -514,7 +514,7 @@ def test_stale_tasks_release_returns_false_even_after_two_reacquisitions(virtual
     assert not virtual.run(run())
 
 
-def test_number_of_remembered_replaced_acquisitions_is_bounded(virtual, monkeypatch):
+def test_lock_remembers_a_bounded_number_of_lost_acquisitions_whose_jobs_still_run(virtual, monkeypatch):
     monkeypatch.setattr("raftplug_primitives._compat.guesses._MAX_LOST", 2)
     lock, jobs = Lock(virtual.client, "bounded", ttl=1), []
     for _ in range(5):
@@ -526,7 +526,7 @@ def test_number_of_remembered_replaced_acquisitions_is_bounded(virtual, monkeypa
     jobs[-1].result()
 
 
-def test_stale_job_does_not_hold_a_reacquired_lock_because_a_monitor_saw_the_loss(virtual):
+def test_is_held_stays_false_in_a_stale_job_after_reacquisition_even_if_another_thread_saw_the_loss(virtual):
     lock = Lock(virtual.client, "elsewhere", ttl=1)
     job = virtual.spawn(lambda: virtual.sleep(5) or lock.is_held())
     monitor = virtual.spawn(lambda: virtual.sleep(2) or lock.is_held() or virtual.sleep(5))
@@ -553,7 +553,7 @@ def test_async_with_raises_lock_lost_despite_nested_acquire_and_release(virtual)
 
 @pytest.mark.parametrize("has_looked", [True, False])
 @pytest.mark.parametrize("acquirer_ends", [True, False])
-def test_worker_that_checked_a_lock_keeps_the_lost_one_if_reacquiring_reveals_the_loss(
+def test_is_held_stays_false_in_a_worker_that_used_a_lock_whose_loss_went_unseen_until_reacquired(
     client, has_looked, acquirer_ends
 ):
     lock, inbox, results = Lock(client, f"surprise {has_looked} {acquirer_ends}", ttl=600), queue.Queue(), queue.Queue()
@@ -591,7 +591,7 @@ def overtake(lock, acquirer_ends):
 @pytest.mark.parametrize("runs_in", ["thread", "executor", "pool", "consumer"])
 @pytest.mark.parametrize("begins", ["at once", "late", "late, after other work"])
 @pytest.mark.parametrize("acquirer_ends", [True, False])
-def test_work_started_after_the_grace_period_does_not_hold_a_reacquired_lock(
+def test_is_held_is_false_in_work_started_long_after_an_unreleased_lost_lock_was_reacquired(
     client, caplog, runs_in, begins, acquirer_ends
 ):
     lock, gate = Lock(client, f"{runs_in} {begins} {acquirer_ends}", ttl=3600), Gate()
@@ -627,7 +627,7 @@ def test_work_started_after_the_grace_period_does_not_hold_a_reacquired_lock(
 
 
 @pytest.mark.parametrize("case", ["at once", "late", "new task", "task of the holder", "loop has closed"])
-def test_task_after_the_grace_period_holds_a_reacquired_lock_only_in_holders_context(virtual, case):
+def test_is_held_is_true_in_a_task_started_long_after_reacquisition_only_in_the_acquirers_context(virtual, case):
     lock, jobs = AsyncLock(virtual.client, "late task", ttl=3), asyncio.Queue()
 
     async def is_held():
@@ -660,7 +660,7 @@ def test_task_after_the_grace_period_holds_a_reacquired_lock_only_in_holders_con
 
 
 @pytest.mark.parametrize("acquirer_ends", [True, False])
-def test_unreleased_lost_lock_hides_its_successor_from_new_threads_only_temporarily(virtual, acquirer_ends):
+def test_unreleased_lost_lock_makes_is_held_false_in_new_threads_only_until_a_later_acquire(virtual, acquirer_ends):
     lock = Lock(virtual.client, "set aside", ttl=1)
 
     def acquire():
@@ -693,7 +693,7 @@ def test_new_thread_can_release_a_lock_once_every_earlier_acquisition_was_releas
 
 
 @pytest.mark.parametrize(("renew", "grace"), [(True, 10), (False, 7)])
-def test_grace_period_after_reacquisition_lasts_until_the_old_locks_renewal_or_expiry(virtual, renew, grace):
+def test_new_threads_see_a_reacquired_lock_as_held_until_the_lost_one_was_due_to_renew_or_expire(virtual, renew, grace):
     lock = Lock(virtual.client, "grace", ttl=30, renew=renew)
     lock.acquire()
     virtual.sleep(20.5)
@@ -705,7 +705,7 @@ def test_grace_period_after_reacquisition_lasts_until_the_old_locks_renewal_or_e
     assert not virtual.spawn(lock.is_held).result()
 
 
-def test_grace_period_after_reacquisition_ends_even_while_the_event_loop_is_paused(client):
+def test_timer_that_inspects_stacks_after_a_reacquisition_does_not_need_a_running_event_loop(client):
     lock = AsyncLock(client, "paused loop", ttl=3600)
     with asyncio.Runner() as runner, mock.patch.object(Latecomers, "_take_census") as take_census:
         for _ in range(2):
@@ -716,7 +716,7 @@ def test_grace_period_after_reacquisition_ends_even_while_the_event_loop_is_paus
 
 
 @pytest.mark.parametrize("case", ["abandoned", "released", "closed", "in use"])
-def test_stacks_are_inspected_after_the_grace_period_only_for_an_abandoned_lock(virtual, caplog, case):
+def test_stacks_are_inspected_after_reacquisition_only_if_the_acquirer_never_released_the_lost_lock(virtual, caplog, case):
     lock = Lock(virtual.client, "census", ttl=3)
     lock.acquire()
     lock.break_lock()
@@ -732,7 +732,7 @@ def test_stacks_are_inspected_after_the_grace_period_only_for_an_abandoned_lock(
 
 
 @pytest.mark.parametrize("is_overtaken", [True, False])
-def test_thread_that_polled_a_lost_lock_stops_referring_to_it_after_its_own_acquire(virtual, is_overtaken):
+def test_thread_that_saw_a_lock_lost_can_release_later_acquisitions_after_acquiring_it_once(virtual, is_overtaken):
     lock = Lock(virtual.client, "takes over", ttl=3)
 
     def watch():
@@ -748,7 +748,7 @@ def test_thread_that_polled_a_lost_lock_stops_referring_to_it_after_its_own_acqu
 
 
 @pytest.mark.parametrize("reads_token", [True, False])
-def test_poller_stays_with_a_lost_lock_only_if_it_has_read_that_locks_token(virtual, reads_token):
+def test_repeated_is_held_stays_false_after_reacquisition_only_if_the_thread_read_the_old_token(virtual, reads_token):
     lock = Lock(virtual.client, "claimed", ttl=1)
 
     def poll():
@@ -787,7 +787,7 @@ def test_job_that_polled_its_lost_lock_before_reacquisition_cannot_release_the_n
 
 
 @pytest.mark.parametrize("backlog", [0, 30])
-def test_client_callbacks_do_not_let_late_work_hold_a_reacquired_lock(virtual, backlog):
+def test_pending_client_callbacks_do_not_make_is_held_true_in_work_begun_long_after_reacquisition(virtual, backlog):
     lock, held = Lock(virtual.client, "callbacks", ttl=3), []
     for _ in range(2):
         lock.break_lock()
@@ -804,7 +804,7 @@ def test_client_callbacks_do_not_let_late_work_hold_a_reacquired_lock(virtual, b
 
 
 @pytest.mark.parametrize("is_within_job", [True, False])
-def test_task_in_wait_for_on_its_queue_releases_a_reacquired_lock_unless_within_a_job(virtual, is_within_job):
+def test_task_idle_in_wait_for_on_its_queue_can_release_a_reacquired_lock_but_not_mid_job(virtual, is_within_job):
     lock, jobs = AsyncLock(virtual.client, "timed wait", ttl=1), asyncio.Queue()
 
     async def job():
@@ -826,7 +826,7 @@ def test_task_in_wait_for_on_its_queue_releases_a_reacquired_lock_unless_within_
 
 
 @pytest.mark.parametrize("is_released", [True, False])
-def test_older_pool_call_can_consume_the_next_locking_queue_item_after_one_was_lost(client, is_released):
+def test_already_running_pool_call_can_consume_a_locking_queue_item_that_was_lost_and_refetched(client, is_released):
     items, gate = LockingQueue(client, f"older {is_released}", ttl=1, renew=False), Gate()
     items.put("a")
     with ThreadPoolExecutor(1) as pool:
@@ -842,7 +842,7 @@ def test_older_pool_call_can_consume_the_next_locking_queue_item_after_one_was_l
 
 
 @pytest.mark.parametrize("is_released", [True, False])
-def test_thread_that_polls_lock_lost_moves_on_to_the_next_acquisition(virtual, is_released):
+def test_lock_lost_future_is_pending_again_for_a_polling_thread_after_reacquisition(virtual, is_released):
     lock = Lock(virtual.client, "watched")
 
     async def is_lost():
@@ -884,7 +884,7 @@ def test_worker_that_only_reads_the_token_keeps_the_lost_token_after_reacquisiti
 
 
 @pytest.mark.parametrize("is_consumer", [True, False])
-def test_task_started_under_a_lost_lock_holds_the_next_only_if_it_consumes_a_queue(virtual, is_consumer):
+def test_task_started_before_a_lock_loss_can_release_the_reacquired_lock_only_if_a_queue_consumer(virtual, is_consumer):
     lock, jobs, held = AsyncLock(virtual.client, "dedicated", ttl=1), asyncio.Queue(), []
 
     async def work():
@@ -920,7 +920,7 @@ def test_after_a_failed_acquire_only_already_running_threads_see_the_lost_token(
 
 
 @pytest.mark.parametrize("kind", [queue.Queue, queue.SimpleQueue])
-def test_queue_worker_started_under_a_released_lost_lock_can_release_the_next_one(client, kind):
+def test_queue_worker_can_release_a_reacquired_lock_if_the_lost_one_was_released_first(client, kind):
     lock, jobs = Lock(client, f"lazy {kind}"), kind()
     lock.acquire()
     worker = started(lambda: lock.token and jobs.get()())
@@ -934,7 +934,7 @@ def test_queue_worker_started_under_a_released_lost_lock_can_release_the_next_on
 
 
 @pytest.mark.parametrize("case", ["semaphore", "released by another"])
-def test_helper_releases_the_next_acquisition_if_another_caller_may_have_started_it(client, case):
+def test_helper_thread_can_release_a_reacquired_semaphore_if_it_is_not_tied_to_the_lost_slot(client, case):
     lock, gate = Semaphore(client, case, 2 if case == "semaphore" else 1), Gate()
     lock.acquire()
     helper = started(lambda: (lock.token, gate(), lock.release()))
@@ -947,7 +947,7 @@ def test_helper_releases_the_next_acquisition_if_another_caller_may_have_started
     assert not lock.holders()
 
 
-def test_thread_started_under_a_lost_lock_holds_the_next_only_if_it_saw_the_loss_itself(client):
+def test_is_held_is_true_after_reacquisition_only_in_the_worker_that_itself_saw_the_loss(client):
     lock, inboxes, held = Lock(client, "siblings", ttl=1), [queue.Queue(), queue.Queue()], queue.Queue()
 
     def consume(inbox):
@@ -1030,7 +1030,7 @@ def test_token_read_by_an_unrelated_thread_warns_once_after_a_lost_lock_was_rele
     assert caplog.text.count("a new Lock") == is_lost
 
 
-def test_consumers_among_ignores_a_queue_get_that_is_nested_inside_a_job():
+def test_idle_worker_detection_ignores_a_thread_blocked_on_a_queue_inside_a_job():
     connections = queue.Queue()
 
     def job():
@@ -1044,7 +1044,7 @@ def test_consumers_among_ignores_a_queue_get_that_is_nested_inside_a_job():
 
 
 @pytest.mark.parametrize("is_enabled", [True, False])
-def test_stack_inspection_disables_gc_before_3_12_and_restores_its_state(monkeypatch, request, is_enabled):
+def test_stack_inspection_temporarily_disables_gc_on_interpreters_older_than_3_12(monkeypatch, request, is_enabled):
     states = []
     monkeypatch.setattr(sys, "_current_frames", lambda: states.append(gc.isenabled()) or {})
     request.addfinalizer(gc.enable if gc.isenabled() else gc.disable)

@@ -30,7 +30,7 @@ def test_lease_obtain_returns_false_if_the_grant_arrives_after_the_ttl(virtual, 
 
 
 @pytest.mark.parametrize("end", [Lease.release, Lease.obtain])
-def test_lease_is_not_held_after_a_call_with_unknown_outcome_may_have_ended_it(virtual, monkeypatch, end):
+def test_lease_is_not_held_after_a_release_or_shortening_whose_outcome_is_unknown(virtual, monkeypatch, end):
     lease = Lease(virtual.client, "shared", 60)
     assert lease.obtain()
     unanswered = Future()
@@ -43,13 +43,13 @@ def test_lease_is_not_held_after_a_call_with_unknown_outcome_may_have_ended_it(v
 
 
 @pytest.mark.parametrize(("cluster_id", "deadline"), [("one", -math.inf), (None, -math.inf), ("other", 60)])
-def test_in_flight_lease_release_voids_a_later_claim_unless_in_another_cluster(cluster_id, deadline):
+def test_lease_obtained_while_its_release_is_in_flight_in_the_same_cluster_counts_as_expired(cluster_id, deadline):
     releasing, obtaining = (SimpleNamespace(group="g", cluster_id=id) for id in (cluster_id, "one"))
     with changing(releasing, 1, -math.inf), changing(obtaining, 1, 60) as claim:
         assert claim.deadline == deadline
 
 
-def test_extend_confirmed_after_expiry_raises_lock_lost_marked_as_executed(virtual, monkeypatch):
+def test_extend_answered_after_the_lock_expired_raises_lock_lost_with_was_executed_true(virtual, monkeypatch):
     lock = Lock(virtual.client, "late", ttl=1, renew=False)
     assert lock.acquire()
     with monkeypatch.context() as outage:

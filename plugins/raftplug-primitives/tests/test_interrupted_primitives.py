@@ -116,7 +116,7 @@ def test_interrupted_inner_with_block_preserves_the_rlock_depth(cluster):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_granted", [True, False])
-def test_interrupted_campaign_leaves_no_ticket_in_the_election(cluster, is_granted):
+def test_interrupted_campaign_leaves_no_candidate_in_the_election(cluster, is_granted):
     holder, waiter = (Election(cluster.client, "a", ttl=TTL) for _ in range(2))
     for attempt in attempts([TimeLimit]):
         assert holder.campaign()

@@ -54,13 +54,13 @@ def run(ending="", target="in_thread", step_s=0.3, ttl=30):
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("ending", ENDINGS)
 @pytest.mark.parametrize("target", ["in_thread", "in_loop"])
-def test_elected_job_finishes_its_step_before_exit_or_close_releases_the_election(ending, target):
+def test_exit_or_close_lets_a_keep_running_job_finish_before_giving_up_leadership(ending, target):
     ended = run(ending, target)
     assert ended.stdout == "still elected: True\n", ended.stderr
 
 
 @pytest.mark.process
-def test_elected_job_finishes_before_a_later_registered_exit_hook_closes_a_client():
+def test_keep_running_job_finishes_before_an_exit_hook_closes_its_client():
     ended = run("from raftplug.kit.closing import at_exit; at_exit(three.client.close)")
     assert ended.stdout == "still elected: True\n", ended.stderr
 
@@ -124,7 +124,7 @@ def test_exit_stops_waiting_for_jobs_when_the_first_unrenewed_lease_expires(virt
 
 
 @pytest.mark.parametrize("is_closed", [False, True])
-def test_the_exit_does_not_wait_for_a_job_whose_election_was_broken(virtual, is_closed):
+def test_process_exit_does_not_wait_for_a_job_whose_leadership_was_revoked_by_break_lock(virtual, is_closed):
     with Client(virtual.url) as client:
         start_job(virtual, client, "job", 30, last_step_s=100)
         Election(virtual.client, "job").break_lock()
@@ -135,7 +135,7 @@ def test_the_exit_does_not_wait_for_a_job_whose_election_was_broken(virtual, is_
 
 
 @pytest.mark.parametrize(("is_closed", "short_step_s"), [(True, 1), (False, 1), (False, 100)])
-def test_exit_waits_for_a_long_job_if_a_shorter_lease_is_renewed_or_its_job_ended(virtual, is_closed, short_step_s):
+def test_process_exit_waits_for_a_slow_job_beyond_the_shorter_ttl_of_another_job(virtual, is_closed, short_step_s):
     with Client(virtual.url) as client:
         start_job(virtual, client, "short", 5, short_step_s)
         steps = start_job(virtual, client, "long", 60, last_step_s=20)
@@ -145,14 +145,14 @@ def test_exit_waits_for_a_long_job_if_a_shorter_lease_is_renewed_or_its_job_ende
         assert steps == ["begun", "ended"]
 
 
-def test_election_of_a_job_that_outlasts_the_exit_wait_is_released_on_client_close(virtual):
+def test_client_close_gives_up_leadership_of_a_job_that_is_still_running_after_the_exit_timeout(virtual):
     with Client(virtual.url) as client:
         start_job(virtual, client, "job", 10, last_step_s=100)
         assert seconds_of_exit(virtual) == pytest.approx(10, abs=0.1)
     assert not Election(virtual.client, "job").locked()
 
 
-def test_exit_abandons_a_healthy_job_with_a_warning_if_another_jobs_election_was_lost(virtual, caplog):
+def test_process_exit_waits_for_no_job_once_any_job_has_lost_its_leadership(virtual, caplog):
     with Client(virtual.url) as client:
         start_job(virtual, client, "broken", 5, last_step_s=100)
         start_job(virtual, client, "healthy", 60, last_step_s=100)

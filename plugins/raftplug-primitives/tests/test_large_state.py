@@ -75,7 +75,7 @@ def test_primitives_raise_quota_exceeded_when_the_state_is_full(tmp_path):
 
 
 @pytest.mark.parametrize("clears", [False, True])
-def test_clearing_a_map_or_releasing_its_owner_hashes_no_items(clears):
+def test_bulk_removal_of_map_items_updates_the_digest_without_hashing_each_item(clears):
     state = State()
     state.acquire(1)
     state.store(dict.fromkeys(range(100)), owner=1)
@@ -85,7 +85,7 @@ def test_clearing_a_map_or_releasing_its_owner_hashes_no_items(clears):
     assert (state.machine.digest(), state.machine.size()) == (Primitives().digest(), 0)
 
 
-def test_map_pages_show_one_point_in_time_and_an_abandoned_listing_is_dropped(monkeypatch):
+def test_paged_map_listing_ignores_later_writes_and_is_dropped_if_they_exceed_its_memory_limit(monkeypatch):
     monkeypatch.setattr(pages, "_PAGE_ROWS", 1)
     monkeypatch.setattr(pages, "_KEPT_BYTES", 1000)
     state = State()
@@ -134,7 +134,7 @@ def test_load_snapshot_rejects_a_stream_truncated_between_records():
             Primitives().load_snapshot(1, 1, packed(records[:count]))
 
 
-def test_short_lived_ticket_counts_towards_the_size_but_is_never_hashed():
+def test_briefly_held_lock_counts_towards_the_state_size_but_is_never_hashed_for_the_digest():
     state = State()
     with patch("raftplug.kit.state.hash_of", side_effect=AssertionError):
         state.acquire(1, "lock")

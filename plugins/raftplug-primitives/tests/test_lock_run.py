@@ -74,7 +74,7 @@ def test_lock_run_kills_all_job_processes_when_the_lock_is_broken(run, lock):
     assert runner.returncode == 1
 
 
-def test_lock_run_withdraws_its_ticket_on_sigterm_while_waiting(run, lock):
+def test_lock_run_command_stops_waiting_and_leaves_the_lock_queue_on_sigterm(run, lock):
     with lock:
         runner = run("--ttl", "1h", "true")
         wait_until(lambda: len(lock.contenders()) == 2, "it waits")

@@ -71,7 +71,7 @@ def test_lock_is_held_inside_its_with_block_and_tokens_increase(client: Client) 
 
 
 @pytest.mark.slow
-def test_failed_acquire_names_the_holder_and_leaves_no_ticket(
+def test_failed_acquire_names_the_holder_and_does_not_stay_in_the_wait_queue(
     virtual: VirtualCluster, client: Client, other: Client
 ) -> None:
     with Lock(client, "try", holder="worker 1"):

@@ -54,7 +54,7 @@ class Log:
         return None if isinstance(answer, Wait) else answer["token"]
 
 
-def test_lock_passes_to_the_next_waiting_ticket_with_a_higher_token() -> None:
+def test_released_lock_passes_to_the_next_waiter_with_a_higher_token() -> None:
     log = Log()
     first, second, third = (log.acquire() for _ in range(3))
     assert [log.token(each) for each in (first, second, third)] == [first, None, None]
@@ -66,7 +66,7 @@ def test_lock_passes_to_the_next_waiting_ticket_with_a_higher_token() -> None:
     assert log.token(log.acquire()) == log.at.index
 
 
-def test_ticket_expires_after_its_ttl_unless_renewed_or_extended() -> None:
+def test_lock_holder_or_waiter_expires_after_its_ttl_unless_renewed_or_extended() -> None:
     log = Log()
     dead, waiting, renewed = log.acquire(), log.acquire(), log.acquire()
     log.sleep(9)
@@ -113,7 +113,7 @@ def test_a_semaphore_has_as_many_holders_as_its_limit() -> None:
     assert [log.token(each) for each in tickets[1:]] == [tickets[1], log.at.index, None]
 
 
-def test_failed_acquire_with_wait_false_leaves_no_ticket() -> None:
+def test_failed_acquire_with_wait_false_does_not_join_the_wait_queue() -> None:
     log = Log()
     held = log.acquire()
     assert log.token(log.acquire(wait=False)) == 0
@@ -134,7 +134,7 @@ def test_holders_query_waits_until_the_holders_differ_from_its_cursor() -> None:
     assert log.machine.query({**ask, "cursor": tokens}) == [[], []]
 
 
-def test_created_group_rejects_duplicate_members_and_is_deleted_only_when_empty() -> None:
+def test_membership_group_rejects_duplicate_members_and_can_be_deleted_only_when_empty() -> None:
     log = Log()
     member = {"name": "a", "ttl": 10, "holder": "m", "value": None}
     members = {"op": "members", "name": "a"}
@@ -175,7 +175,7 @@ def test_counter_is_exact_up_to_64_bits_and_rejects_overflow_and_type_changes() 
     assert log.apply("counter_add", name="b", amount=0.5, default=1.0) == [1.0, 1.5]
 
 
-def test_the_snapshot_layout_is_numbered_after_the_upgrade_and_a_newer_one_is_refused():
+def test_snapshot_carries_a_format_number_from_machine_version_2_and_an_unknown_one_is_rejected():
     log, copy = Log(), Primitives()
     log.acquire()
     old = log.machine.create_snapshot(1, 1)
@@ -207,7 +207,7 @@ def test_streamed_snapshot_has_the_state_digest_and_size_from_when_it_was_starte
     assert copy.size()
 
 
-def test_stream_snapshot_is_none_before_the_upgrade_or_if_create_snapshot_is_overridden():
+def test_snapshots_are_not_streamed_at_machine_version_1_or_if_create_snapshot_is_overridden():
     class Extended(Primitives):
         def create_snapshot(self, index, term):
             return super().create_snapshot(index, term)
@@ -217,7 +217,7 @@ def test_stream_snapshot_is_none_before_the_upgrade_or_if_create_snapshot_is_ove
     assert Primitives().stream_snapshot(1, 1) is extended.stream_snapshot(1, 1) is None
 
 
-def test_tokens_and_cursors_jump_after_a_restore_and_held_locks_stay():
+def test_restore_keeps_held_locks_and_makes_new_tokens_larger_than_all_earlier_ones():
     log, lease = Log(), lease_ticket("b", "h")
     held, waiting = log.acquire(), log.acquire()
     log.apply("acquire", kind="lock", name="b", ticket=lease, ttl=9, limit=1, holder="h", value=None, wait=False)

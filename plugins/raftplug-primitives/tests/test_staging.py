@@ -50,7 +50,7 @@ class State:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_committed_staged_map_write_equals_the_same_write_in_one_entry(seed):
+def test_map_write_sent_in_parts_has_the_same_effect_as_in_one_log_entry(seed):
     random, parted, whole = Random(seed), State(), State()
     for state in (parted, whole):
         state.acquire(1)
@@ -101,7 +101,7 @@ def test_staged_items_join_a_queue_at_their_commit_in_order(restarts):
     assert state.seen() == State().seen()
 
 
-def test_staged_commit_hashes_nothing_and_exceeds_the_quota_only_if_the_state_grows():
+def test_commit_of_a_multipart_write_raises_quota_exceeded_only_if_it_grows_the_state():
     state = State()
     state.apply({**STORE, "put": [[1, "old"]]})
     state.at.max_state_bytes = 1
@@ -115,7 +115,7 @@ def test_staged_commit_hashes_nothing_and_exceeds_the_quota_only_if_the_state_gr
     assert state.seen()[0] == [[1, "new"]]
 
 
-def test_abandoned_staged_write_expires_and_staging_memory_is_bounded(monkeypatch):
+def test_abandoned_multipart_write_expires_and_frees_its_memory_for_other_writes(monkeypatch):
     monkeypatch.setattr(staging, "_MAX_BYTES", 1)
     state, write = State(), {**PUT, "values": [1]}
     assert state.stage(write) and not state.stage(write, id=8)
@@ -191,7 +191,7 @@ def test_large_write_is_sent_in_one_entry_if_the_group_lacks_staging(client, app
 
 
 @pytest.mark.slow
-def test_large_write_waits_for_staging_memory_and_is_never_sent_in_one_entry(client, applied, monkeypatch):
+def test_large_write_waits_for_buffer_space_for_its_parts_instead_of_using_one_log_entry(client, applied, monkeypatch):
     monkeypatch.setattr(staging, "_MAX_BYTES", 1)
     queue, free = Queue(client, "waiting"), {"op": "commit", "id": 1, "count": 0}
     assert client.propose({"op": "stage", "id": 1, "start": 0, "room": 0, "write": {**PUT, "values": [1]}})
@@ -203,7 +203,7 @@ def test_large_write_waits_for_staging_memory_and_is_never_sent_in_one_entry(cli
 
 
 @pytest.mark.slow
-def test_a_write_may_exceed_one_entry_and_its_parts_are_bounded_in_bytes(client, applied):
+def test_map_update_larger_than_one_log_entry_succeeds(client, applied):
     given = {n: bytes([n]) * 200_000 for n in range(9)}
     Map(client, "heavy").update(given)
     assert Map(client, "heavy") == given and applied() == 1
@@ -254,7 +254,7 @@ def test_interrupted_staged_write_changes_nothing_and_frees_its_staging_memory(
 
 
 @pytest.mark.slow
-def test_staged_write_raises_the_usual_errors_and_stores_nothing(client, applied):
+def test_invalid_or_oversized_multipart_write_raises_and_stores_nothing(client, applied):
     failing, owner = Map(client, "failing"), Group(client, "failing")
     with pytest.raises(InvalidArgument, match="store: put: a key must be text"):
         failing.update({**dict.fromkeys(range(9)), 0.5: None})

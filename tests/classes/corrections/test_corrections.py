@@ -266,7 +266,7 @@ def test_correction_keeps_the_classes_of_list_items_with_identical_json(single):
         preview(single, {"holds": [item]})
 
 
-def test_correction_with_as_is_keeps_raw_json_only_where_the_type_is_unknown(single):
+def test_correction_with_the_as_is_option_keeps_raw_json_only_where_the_type_is_unknown(single):
     correct(single, {"memo": {"~decimal": "1"}})
     attributes = {"balance": "25.00", "by_year": {"2030": "2"}, "memo": "2", "empty": [{"k": "v", "n": {"~float": 1}}]}
     correct(single, attributes, as_is=True)
@@ -287,13 +287,13 @@ def test_correction_with_as_is_keeps_raw_json_only_where_the_type_is_unknown(sin
         {"token": {"~str": HIDDEN}},
     ],
 )
-def test_as_is_neither_admits_an_invalid_value_nor_is_suggested_in_the_error(single, attributes, as_is):
+def test_correction_rejects_an_invalid_value_without_suggesting_the_as_is_option(single, attributes, as_is):
     with pytest.raises(errors.InvalidArgument) as refusal:
         preview(single, attributes, as_is)
     assert "as_is" not in str(refusal.value)
 
 
-def test_correction_preview_reports_the_type_changes_made_by_tagged_values(single):
+def test_correction_preview_lists_the_type_changes_caused_by_json_type_tags(single):
     for name, value, expected in [
         ("balance", {"~decimal": "NaN"}, []),
         ("balance", {"~str": "1.50"}, [("balance", "Decimal", "str")]),

@@ -109,7 +109,7 @@ def test_correcting_a_shared_object_lists_every_path_to_it_and_keeps_it_shared(s
 
 
 @pytest.mark.slow_cases
-def test_corrections_that_edit_reorder_and_rekey_items_keep_sharing_time_zones_and_size(shop):
+def test_correcting_or_reordering_items_keeps_them_shared_between_a_list_and_a_dict(shop):
     random = Random(1)
     for step in range(12):
         queue = shown(shop, "queue")

@@ -77,7 +77,7 @@ def test_json_and_tagged_arguments_are_converted_to_the_annotated_types(call, ex
     assert repr(machine.types.decode(machine.query(codec.decode(answer["request"])))) == repr(expected)
 
 
-def test_propose_and_read_convert_arguments_and_print_type_tags_only_when_piped(tmp_path, monkeypatch):
+def test_propose_and_read_commands_convert_json_arguments_to_the_annotated_types(tmp_path, monkeypatch):
     def run(*words, lines=None):
         return CliRunner().invoke(main, [*words, "--redis", url, "--group", "g"], input=lines)
 
@@ -100,7 +100,7 @@ def test_propose_and_read_convert_arguments_and_print_type_tags_only_when_piped(
 
 
 @pytest.mark.parametrize("value", [1.5, 8, "a", True, None, [1], {"a": [1.5]}])
-def test_conversion_error_suggests_a_tag_that_sends_the_argument_unconverted(value):
+def test_argument_conversion_error_suggests_a_json_type_tag_that_skips_the_conversion(value):
     machine = Driven(Book).machine
     (answer,) = machine.query({calls.CONVERT: [json.dumps(["strict", value])]})[calls.CONVERTED]
     tagged = re.search("write (.*)", answer["error"])[1].replace("VALUE", json.dumps(value))
@@ -116,7 +116,7 @@ def test_conversion_error_suggests_a_tag_that_sends_the_argument_unconverted(val
         (by_keyword(fill={"price": "2", "count": 5.0}), [Fill(Decimal(2), 5.0)]),
     ],
 )
-def test_mismatched_json_value_is_reported_and_kept_while_the_rest_is_converted(call, expected):
+def test_json_value_that_violates_its_annotation_is_reported_and_passed_on_unconverted(call, expected):
     machine = Driven(Book).machine
     (answer,) = machine.query({calls.CONVERT: [json.dumps(call)]})[calls.CONVERTED]
     assert "must be" in answer["misfit"]

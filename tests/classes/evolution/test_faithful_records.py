@@ -203,7 +203,7 @@ def test_mutating_a_shared_class_level_list_raises_read_only_state(start, row, t
     assert driven.read("a", "read") == []
 
 
-def test_mutating_a_class_default_through_a_copied_old_object_raises_read_only_state(start):
+def test_mutating_a_class_level_default_list_through_copy_copy_raises_read_only_state(start):
     driven = start(app(PLAIN))
     change = "copy.copy(self.rows[0]).notes.append(3)"
     driven.restart(app(with_notes(PLAIN, "[]"), change=change, read="self.rows[1].notes"))
@@ -281,7 +281,7 @@ def test_stored_objects_compare_and_hash_like_untracked_objects(start, row, test
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("test", ["type(self) is type(other)", "isinstance(other, type(self))"])
-def test_under_protocol_5_a_stored_object_fails_a_type_based_equality_check(start, test):
+def test_under_protocol_5_an_eq_that_compares_types_finds_a_stored_object_unequal_to_a_new_one(start, test):
     driven = start(app(PLAIN + COMPARED.format(test=test), change="return Row(n=1) in self.rows"))
     driven.machine.effects_for(True, 5)
     assert driven.call("a", "change") is False

@@ -69,7 +69,7 @@ def test_added_init_timer_with_identical_arguments_is_started(bank):
 
 
 @pytest.mark.slow_cases
-def test_init_timer_that_replaces_another_is_reported_and_cannot_cancel_the_old_timer(bank, caplog):
+def test_id_of_a_replacement_init_timer_does_not_cancel_the_timer_that_it_replaced(bank, caplog):
     bank.restart(edition(("tax", 10), kept=["tax"]))
     assert bank.call("a", "waive", "tax") is False
     bank.sleep(20)

@@ -76,7 +76,7 @@ def test_renaming_an_attribute_that_only_a_method_assigns_is_rejected(group, new
     group.refuses(new, r"the state has App\.balance, .* has gained total")
 
 
-def test_adding_an_attribute_is_allowed_alongside_an_attribute_that_only_a_method_assigns(group):
+def test_new_attribute_is_not_mistaken_for_a_rename_of_an_attribute_assigned_outside_init(group):
     group.start(lazy("balance"))
     group.deploy(lazy("balance", init="self.owner = self.fee = None"))
     assert group.read() == 100
@@ -120,7 +120,7 @@ def test_rename_split_into_an_add_and_a_later_drop_is_rejected_without_migrate(g
 
 
 @pytest.mark.slow_cases
-def test_edit_after_a_rollback_may_add_a_different_attribute(group):
+def test_new_attribute_is_not_mistaken_for_a_rename_of_a_rolled_back_attribute(group):
     group.start(wallet())
     for source in (wallet(init=BOTH), wallet(), wallet(init="self.balance = self.fee = 0")):
         group.deploy(source)
@@ -157,7 +157,7 @@ def test_staged_attribute_rename_keeps_the_balance_at_every_step(group, last):
         group.driven.call("a", "deposit", 1)
 
 
-def test_methods_that_use_only_the_new_attribute_raise_upgrade_pending_until_migrated(group):
+def test_methods_using_an_attribute_that_migrate_will_fill_raise_upgrade_pending_until_it_runs(group):
     group.start(wallet())
     group.deploy(wallet("total", init=BOTH, version=2, more=migrate("self.total = self.balance")), upgrades=False)
     with pytest.raises(errors.UpgradePending):
@@ -180,7 +180,7 @@ def test_logged_version_works_in_reads_and_properties_but_not_outside_methods():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("old", RECORDS)
-def test_changing_the_kind_of_a_record_class_keeps_its_values_or_is_rejected(group, old):
+def test_switching_between_dataclass_model_and_similar_kinds_keeps_the_values_or_is_rejected(group, old):
     group.start(rows(old))
     pieces = group.driven.snapshot()
     for new in RECORDS:
@@ -248,7 +248,7 @@ def test_renumbering_flag_members_is_rejected_but_appending_a_member_is_allowed(
 
 
 @pytest.mark.slow
-def test_group_that_reaches_protocol_5_records_attribute_usage_and_detects_renames(group):
+def test_attribute_rename_is_rejected_once_a_protocol_4_group_has_reached_protocol_5(group):
     group.start(lazy("balance"), protocol=4)
     assert b"usage" not in b"".join(group.driven.snapshot())
     group.deploy(lazy("balance"))
@@ -363,7 +363,7 @@ def test_new_attribute_without_a_usable_default_on_a_plain_or_attrs_class_needs_
 
 
 @pytest.mark.slow
-def test_plain_class_with_a_conditional_attribute_loads_objects_stored_under_protocol_4(group):
+def test_objects_stored_under_protocol_4_load_if_their_init_sets_an_attribute_conditionally(group):
     source = listed("", plain("amount") + "    if value < 0: self.debt = True")
     group.start(source, protocol=4)
     for _ in range(2):
@@ -406,7 +406,7 @@ def test_new_nested_attribute_is_not_derived_from_the_default_of_an_init_argumen
     assert group.read() == 200
 
 
-def test_timer_that_uses_only_the_new_attribute_waits_for_the_migration(group):
+def test_timer_using_an_attribute_that_migrate_will_fill_runs_only_after_the_migration(group):
     later = "@replicated\ndef later(self): logged.call_later(1, self.deposit, 5)\n"
     group.start(wallet(more=later))
     group.driven.call("a", "later")
@@ -568,7 +568,7 @@ def test_storing_a_named_tuple_that_lost_a_field_raises_upgrade_pending_until_up
 
 
 @pytest.mark.slow
-def test_calls_wait_until_migrate_has_deleted_a_nested_attribute_that_hides_a_method(group):
+def test_upgrade_fails_unless_migrate_deletes_a_nested_attribute_that_would_hide_a_new_method(group):
     def with_method(step):
         body = "def __init__(self, amount): self.sum = amount\ndef amount(self): return self.sum"
         more = "rows: list[Row]\n" + migrate(f"for row in self.rows: {step}")
@@ -608,7 +608,7 @@ def test_flag_with_over_64_members_can_be_extended_but_not_renumbered(group, pro
         "if not amount: raise FileNotFoundError(2, 'no amount')",
     ],
 )
-def test_looping_or_exiting_path_in_a_nested_init_does_not_block_a_deployment(group, statement):
+def test_loop_recursion_or_raise_in_the_init_of_a_nested_class_does_not_block_a_deployment(group, statement):
     source = nested([statement], "amount, parent=None")
     group.start(source)
     group.deploy(source)
@@ -621,7 +621,7 @@ def test_value_assigned_in_a_bare_except_of_a_nested_init_is_not_used_as_a_defau
     group.refuses(nested(["try: self.new = int(amount)", "except: self.new = 0"]), r"lack Row\.new")
 
 
-def test_usage_analysis_does_not_evaluate_a_lazy_proxy_that_a_method_references(group):
+def test_attribute_rename_detection_does_not_evaluate_a_lazy_global_that_a_method_uses(group):
     above = """
     class Lazy:
         __class__ = property(lambda self: 1 / 0)
@@ -634,7 +634,7 @@ def test_usage_analysis_does_not_evaluate_a_lazy_proxy_that_a_method_references(
 
 
 @pytest.mark.slow_cases
-def test_method_that_hides_a_field_is_rejected_after_a_rolled_back_version_with_a_property(group):
+def test_replacing_a_stored_field_with_a_method_is_still_rejected_after_rollbacks(group):
     def dropping(member):
         return rows("frozen", f"note: str = ''\n{member}", made="Row()", read="0", version=2)
 

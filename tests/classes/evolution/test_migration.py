@@ -122,7 +122,7 @@ def test_failed_migrate_step_undoes_the_whole_upgrade_and_a_retry_succeeds(has_f
     assert observed(upgrade(tried)) == observed(upgrade(untried)) and tried.steps == [1, 2]
 
 
-def test_failed_upgrade_keeps_a_state_that_was_stored_without_the_replicated_base_class():
+def test_failed_upgrade_from_a_plain_class_to_a_replicated_subclass_leaves_the_state_unchanged():
     subject, stored = ledger(3)(), Snapshot(1, 1, {"entries": {"a": 1, "b": 2}, "fault": "1 / 0"})
     driven(subject).set_snapshot(stored)
     with pytest.raises(MigrationFailed, match="ZeroDivisionError"):
@@ -168,7 +168,7 @@ DEPLOYMENTS = pytest.mark.parametrize("how", [{}, {"number": 2}, {"number": 2, "
 
 @pytest.mark.slow_cases
 @DEPLOYMENTS
-def test_new_attributes_share_objects_with_stored_ones_as_in_a_new_group(how):
+def test_new_attribute_that_init_aliases_to_an_old_attribute_refers_to_the_stored_object(how):
     initial = "s.old = {'a': Item('a')}"
     kind = edition(f"{initial}; s.view = Plain(s.rows); s.parts = (s.old['a'].parts,); s.x = s.y = []", **how)
     old, new = edition(initial)(), kind()
@@ -226,7 +226,7 @@ def test_new_field_from_a_default_factory_is_rolled_back_when_a_call_fails(how, 
 
 
 @pytest.mark.slow
-def test_upgrade_calls_logged_default_factories_and_warns_about_nondeterministic_factories(caplog):
+def test_upgrade_fills_a_new_field_from_logged_uuid4_but_warns_about_uuid_uuid4(caplog):
     fields = [(name, object, field(default_factory=each.uuid4)) for name, each in (("key", logged), ("own", uuid))]
     kind = edition("", make_dataclass("Row", ["id", *fields]), number=2, migration="s.rows[0].key = 0")
     one, other = (deployed(with_row(make_dataclass("Row", ["id"])), kind) for _ in range(2))
@@ -329,7 +329,7 @@ def test_writes_to_a_new_attribute_survive_the_upgrade_unless_migrate_changes_it
 
 @pytest.mark.slow
 @pytest.mark.parametrize("number", [1, 2])
-def test_old_code_preserves_unknown_classes_in_new_attributes_but_rejects_them_in_old_ones(number):
+def test_rollback_tolerates_objects_of_unknown_classes_only_in_newly_added_attributes(number):
     kinds = row_class("eq"), make_dataclass("Key", ["id"], frozen=True), enum.Enum("Kind", "A B")
     new = edition("s.more = []", *kinds, number=number)
     subject = sealed(edition()(), new)
@@ -364,7 +364,7 @@ def counted(form, is_new):
 @pytest.mark.slow
 @pytest.mark.parametrize("migration", [None, ""])
 @pytest.mark.parametrize("form", ["eq", "slots", "frozen", "frozen slots", "tuple", "forbid", "allow"])
-def test_new_fields_survive_rollback_and_upgrade_but_are_not_encoded_before_the_upgrade(form, migration):
+def test_value_written_to_a_new_field_survives_a_rollback_and_a_later_upgrade(form, migration):
     row, kind = counted(form, False), enum.Enum("Kind", "A")
     old, new = edition("", row), edition("", counted(form, True), kind, number=2, migration=migration)
     subject = sealed(with_row(row), new)
@@ -455,7 +455,7 @@ def test_a_later_version_cannot_drop_the_method_of_a_pending_timer():
 @pytest.mark.parametrize("has_seals", [False, True])
 @pytest.mark.parametrize("by_timer", [False, True])
 @EARLIER
-def test_write_to_a_new_attribute_survives_the_upgrade_only_with_seals(has_seals, by_timer):
+def test_write_to_a_new_attribute_survives_the_upgrade_only_from_protocol_3_on(has_seals, by_timer):
     (old := edition()()).run("logged.call_later(1, s.run, 's.seq += 1')")
     driven(subject := sealed(old, edition("s.seq = 0", number=2))).effects_for(has_seals)
     advance(subject, 1) if by_timer else subject.run("s.seq += 1")
@@ -464,7 +464,7 @@ def test_write_to_a_new_attribute_survives_the_upgrade_only_with_seals(has_seals
 
 @pytest.mark.slow
 @pytest.mark.parametrize("has_seals", [False, True])
-def test_with_seals_storing_a_new_class_or_enum_member_raises_upgrade_pending_until_upgraded(has_seals):
+def test_storing_a_new_class_before_the_upgrade_raises_upgrade_pending_from_protocol_3_on(has_seals):
     kinds = enum.Enum("Kind", {"RENAMED": 1, "A": 1, "B": 2}), row_class("eq")
     subject = sealed(edition("", enum.Enum("Kind", "A"))(), edition("", *kinds, number=2))
     driven(subject).effects_for(has_seals)
@@ -507,7 +507,7 @@ def test_unfreezing_a_stored_class_or_dropping_a_defaultdict_factory_is_rejected
             deployed(edition("s.counts = defaultdict(lambda: 7)")(), kind)
 
 
-def test_new_attribute_shares_only_stored_objects_that_are_still_at_their_initial_path():
+def test_new_attribute_aliases_a_stored_object_only_if_it_is_still_where_init_put_it():
     initial = "s.old = {'gone': [], 'other': [], 'frozen': Point([]), 'set': {1}, 'pair': (1,), 'text': 'a'}"
     (old := edition(initial)()).run("del s.old['gone']; s.old.update(other={}, pair=(2,), text='b')")
     subject = deployed(old, edition(f"{initial}; s.new = [*s.old.values()]; s.old['cycle'] = s.old"))
@@ -515,7 +515,7 @@ def test_new_attribute_shares_only_stored_objects_that_are_still_at_their_initia
     assert subject.new == [[], [], Point([1]), {1, 2}, (1,), "a"]
 
 
-def test_model_that_starts_to_allow_extra_fields_rolls_them_back_when_a_call_fails():
+def test_failed_call_undoes_extra_fields_of_a_model_that_was_edited_to_allow_them():
     subject = deployed(with_row(row_class("forbid")), edition("", row_class("allow")))
     with pytest.raises(ZeroDivisionError):
         subject.run("s.rows[0].model_extra[0] = 1; 1 / 0")
@@ -523,7 +523,7 @@ def test_model_that_starts_to_allow_extra_fields_rolls_them_back_when_a_call_fai
 
 
 @pytest.mark.parametrize("has_seals", [False, True])
-def test_attribute_added_with_the_replicated_base_class_is_reset_at_the_upgrade(has_seals):
+def test_upgrade_from_a_plain_class_to_a_replicated_subclass_resets_new_attributes(has_seals):
     machine = driven(subject := edition("s.view, s.count = [s.rows], 0")())
     machine.effects_for(has_seals)
     machine.set_snapshot(Snapshot(1, 1, {"rows": [1]}))
@@ -541,7 +541,7 @@ def test_a_new_private_attribute_without_a_deterministic_default_stays_absent():
     assert deployed(with_row(row_class("ignore")), edition("", Row)).rows[0].__pydantic_private__ == {}
 
 
-def test_new_attribute_keeps_its_writes_if_migrate_changes_only_an_old_object_inside_it():
+def test_writes_to_a_new_list_attribute_survive_a_migrate_that_changes_an_old_object_in_it():
     subject = sealed(
         edition()(), edition("s.view = [s.rows]; s.view.append(s.view)", number=2, migration="s.rows += [1]")
     )
@@ -575,20 +575,20 @@ def test_state_from_release_0_3_0_gets_new_init_timers_only_with_a_new_version(n
 
 @pytest.mark.parametrize("has_seals", [False, True])
 @EARLIER
-def test_snapshot_lists_the_fields_of_an_attrs_class_only_with_seals(has_seals):
+def test_snapshot_lists_the_fields_of_an_attrs_class_only_from_protocol_3_on(has_seals):
     row = attrs.make_class("Row", {"named": attrs.field(default=0)}, frozen=True)
     driven(subject := edition("", row)()).effects_for(has_seals)
     assert (b"named" in snapshot_of(subject)) == has_seals
 
 
 @pytest.mark.slow
-def test_an_edit_may_drop_a_field_with_a_factory_and_make_an_attribute_a_constant():
+def test_dropping_a_field_with_a_default_factory_needs_no_new_version():
     old = edition("s.limit = 1", make_dataclass("Row", ["id", ("gone", list, field(default_factory=list))]))
     assert deployed(old(), type("App", (edition("s.more = 2", row_class("eq")),), {"limit": 1})).more == 2
 
 
 @pytest.mark.slow
-def test_dropping_a_required_or_tuple_field_or_adding_a_required_field_needs_a_new_version():
+def test_adding_or_dropping_a_required_field_is_rejected_without_a_new_version():
     short, long = row_class("eq"), make_dataclass("Row", ["id", "more"])
     tuples = [type("Row", (counted("tuple", is_new),), {}) for is_new in (True, False)]
     for rows, text in ((long, short), "is gone"), (tuples, "is gone"), ((short, long), "lack the new field"):
@@ -647,7 +647,7 @@ def test_upgrade_succeeds_if_new_attributes_and_fields_were_removed_again_before
 
 
 @EARLIER
-def test_without_seals_change_checksums_of_two_versions_cover_only_their_common_fields():
+def test_before_protocol_3_a_new_field_does_not_affect_the_checksum_of_a_write():
     old, sums = with_row(row_class("eq")), []
     for subject in (sealed(old, edition("", row_class("eq", "seq"), number=2)), sealed(old, type(old))):
         take = driven(subject).effects_for(False)
@@ -657,7 +657,7 @@ def test_without_seals_change_checksums_of_two_versions_cover_only_their_common_
 
 
 @pytest.mark.slow
-def test_storing_a_new_stored_as_class_waits_for_the_upgrade_but_a_fraction_does_not():
+def test_storing_a_type_newly_declared_with_stored_as_raises_upgrade_pending_until_the_upgrade():
     types = raftplug.Types(*CLASSES, raftplug.StoredAs(complex, str, complex))
     subject = sealed(edition()(), type("App", (edition("", Fraction, number=2),), {"types": types}))
     subject.run("s.rows.append(Fraction(1))")
@@ -691,7 +691,7 @@ def test_a_state_of_release_0_3_0_gets_private_attributes_at_an_upgrade():
 
 
 @EARLIER
-def test_init_may_store_a_fraction_in_a_state_from_release_0_3_0_without_seals():
+def test_new_fraction_attribute_can_be_added_to_a_state_from_release_0_3_0():
     del driven(old := edition()()).state.interface["timers"]
     assert deployed(old, edition("s.share = Fraction(1, 2)", Fraction)).share == 0.5
 
@@ -703,7 +703,7 @@ def test_failed_conversion_to_the_replicated_base_class_raises_migration_failed(
 
 
 @pytest.mark.slow
-def test_new_model_field_adopts_the_extra_field_of_that_name_only_without_a_new_version():
+def test_new_pydantic_field_takes_over_a_stored_extra_field_only_if_the_version_is_unchanged():
     (old := with_row(row_class("allow"))).run("s.rows[0].note = 1")
     kinds = [edition("", row_class("allow", "note"), number=number) for number in (1, 2)]
     assert [sealed(old, kind).rows[0].model_extra for kind in kinds] == [{}, {"note": 1}]
@@ -724,11 +724,11 @@ def test_restart_from_a_release_0_3_0_state_does_not_warn_about_a_finished_init_
 
 
 @pytest.mark.parametrize(("second", "expected"), [(1, True), (2, False)])
-def test_is_pure_requires_a_factory_to_return_the_same_value_twice(second, expected):
+def test_is_pure_is_false_for_a_default_factory_that_returns_different_values(second, expected):
     values = [second, 1]
     assert is_pure(raftplug.unchecked(lambda: values.pop())) is expected
 
 
-def test_reached_finds_a_container_inside_a_frozen_object():
+def test_search_for_reachable_objects_finds_a_list_inside_a_frozen_object():
     inner = []
     assert id(inner) in reached([Point(1, inner)], ())

@@ -80,7 +80,7 @@ def test_unchanged_pydantic_annotation_that_stored_values_violate_does_not_block
         ("frozen", "replace each object", "self.rows = [Row(row.amount) for row in self.rows]"),
     ],
 )
-def test_dropping_a_required_field_needs_a_new_version_and_the_advised_migrate_erases_it(group, form, words, step):
+def test_dropping_a_required_field_is_rejected_with_migration_advice_that_works(group, form, words, step):
     declared = "types = Types(Row)\n"
     group.start(rows(form, "amount: int\nnote: str", "Row(amount=amount, note='gone')", more=declared), protocol=6)
     group.refuses(rows(form, "amount: int", more=declared), words)
@@ -125,7 +125,7 @@ SENT.append(("Row = enum.Flag('Row', 'A B')", "A B", "B A"))
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("above", "old", "new"), SENT)
-def test_record_or_flag_can_be_edited_freely_until_a_pending_message_contains_it(group, above, old, new):
+def test_incompatible_class_edit_is_rejected_only_while_an_outbox_message_holds_an_instance(group, above, old, new):
     source = wallet(above=above, more="@replicated\ndef send(self): logged.emit(Row(1))")
     group.start(source, protocol=6)
     group.deploy(source.replace(old, new))

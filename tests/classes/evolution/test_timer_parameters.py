@@ -162,7 +162,7 @@ def test_moving_a_parameter_is_still_rejected_after_an_earlier_deployment_rename
 
 
 @pytest.mark.slow
-def test_timer_keyword_survives_reordering_but_must_not_be_swallowed_by_kwargs(edition, node):
+def test_edit_is_rejected_if_a_keyword_argument_of_a_pending_timer_would_end_up_in_kwargs(edition, node):
     keywords = {"arguments": "src='alice', dst='bob', amount=50"}
     node.restart(edition(**keywords))
     node.call("a", "later")
@@ -173,7 +173,7 @@ def test_timer_keyword_survives_reordering_but_must_not_be_swallowed_by_kwargs(e
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("logs_schemas", "version"), [(True, 1), (False, 1), (True, 2)])
-def test_timer_set_by_edited_code_survives_a_restart_and_blocks_a_rollback(edition, node, logs_schemas, version):
+def test_rollback_is_rejected_while_a_timer_set_with_reordered_parameters_is_pending(edition, node, logs_schemas, version):
     node.logs_schemas = logs_schemas
     edited = REORDERED | {"version": version}
     node.restart(edition(**edited))
@@ -191,7 +191,7 @@ def test_new_keyed_version_must_keep_the_parameter_order_of_the_old_init_timers(
 
 
 @pytest.mark.slow
-def test_reordering_a_public_timer_method_is_rejected_even_without_recorded_parameters(edition, node, monkeypatch):
+def test_reordering_parameters_of_a_public_method_is_rejected_for_a_timer_in_an_old_snapshot(edition, node, monkeypatch):
     for module in (state, machine):
         monkeypatch.setattr(module, "PARAMETERS", "ignored")
     node.call("a", "public")

@@ -75,7 +75,7 @@ def started(kind, version=2):
     return member
 
 
-def test_replicas_of_two_versions_agree_before_and_after_the_upgrade_without_seals():
+def test_before_protocol_3_replicas_of_two_class_versions_agree_throughout_an_upgrade():
     old, new = shop(1), shop(2)
     first = Member(old, started(old))
     first.applier.set_sealed(False)
@@ -118,7 +118,7 @@ def test_a_new_group_of_a_later_version_is_not_migrated():
     assert len(member.subject.history) == 1 and member.call("refund", 0) is None
 
 
-def test_attributes_and_fields_added_without_a_new_version_exist_and_need_no_warning(caplog):
+def test_attributes_and_fields_added_without_a_new_version_are_usable_without_a_warning(caplog):
     first = started(shop(1))
     first.call("place", Decimal(1))
     second = Member(shop(2, declared=1), first)
@@ -208,7 +208,7 @@ def bank(base):
     return Bank
 
 
-def test_class_that_gains_the_replicated_base_is_atomic_only_after_all_members_upgrade():
+def test_calls_become_atomic_only_once_every_member_runs_the_class_as_a_replicated_subclass():
     old, replayed = Member(bank(object)), Member(bank(raftplug.Replicated))
     for each in (old, replayed):
         assert each.call("transfer", "a", "x", 10) == "KeyError"
@@ -256,7 +256,7 @@ class Reminders(raftplug.Replicated):
         logged.call_later(3600, self._hourly)
 
 
-def test_timers_fire_once_in_order_and_follow_rollbacks_and_snapshots(caplog):
+def test_timers_fire_once_in_time_order_also_on_a_replica_restored_from_a_snapshot(caplog):
     first = started(Reminders)
     timers = [first.call("remind", seconds, what) for seconds, what in ((30, "c"), (10, "a"), (20, "broken"), (5, "x"))]
     first.call("remind", 1, "never", True)

@@ -42,7 +42,7 @@ def test_removing_an_object_that_changed_size_frees_all_its_cache_bytes():
     assert fill(cache, 20, 1) == 10
 
 
-def test_a_large_cache_counts_as_a_large_state_for_the_garbage_collector(monkeypatch):
+def test_large_cache_reports_its_object_count_to_the_garbage_collector_tuning(monkeypatch):
     monkeypatch.setattr(collector, "note", note := Mock())
     cache = Cache(1 << 40, 16 << 20, Mock())
     fill(cache, 10_000, 100)
@@ -50,7 +50,7 @@ def test_a_large_cache_counts_as_a_large_state_for_the_garbage_collector(monkeyp
     assert state is cache and objects >= collector.LARGE and is_exact
 
 
-def test_save_all_time_is_counted_as_overhead(monkeypatch):
+def test_time_spent_saving_the_cache_is_added_to_the_overhead_counter(monkeypatch):
     monkeypatch.setattr(overhead, "perf_counter_ns", Mock(side_effect=[100, 170]))
     before = overhead.total.ns
     cache = Cache(9, 9_000, Mock())

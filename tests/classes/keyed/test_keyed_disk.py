@@ -85,7 +85,7 @@ def test_a_file_of_an_earlier_release_shrinks_and_keeps_its_rows(blobs, tmp_path
     assert damage_of(tmp_path / FILE) is None
 
 
-def test_table_tags_does_not_scan_every_row(tmp_path):
+def test_listing_the_distinct_row_tags_of_a_table_does_not_scan_every_row(tmp_path):
     carts, steps = Driven(Cart, tmp_path), []
     for number in range(300):
         carts.call(str(number), "add", "tea")
@@ -95,7 +95,7 @@ def test_table_tags_does_not_scan_every_row(tmp_path):
     assert len(steps) < 100
 
 
-def test_changed_keys_log_is_bounded_and_doubtful_returns_none_beyond_its_range(tmp_path, monkeypatch):
+def test_list_of_keys_changed_since_a_checkpoint_is_available_only_for_recent_checkpoints(tmp_path, monkeypatch):
     monkeypatch.setattr(changes, "_MAX_BYTES", 1_000)
     blobs, saved = Driven(Blob, tmp_path), []
     for number in range(100):
@@ -105,7 +105,7 @@ def test_changed_keys_log_is_bounded_and_doubtful_returns_none_beyond_its_range(
     assert blobs.machine.patches.doubtful(saved[-3]).keys == {"objects": {b"98", b"99"}}
 
 
-def test_patch_base_is_unavailable_until_the_rows_from_before_the_first_schema_are_swept(tmp_path):
+def test_incremental_snapshot_cannot_start_from_a_checkpoint_with_rows_that_lack_a_schema(tmp_path):
     blobs = Driven(Blob, tmp_path, logs_schemas=False)
     blobs.call("a", "put", b"x")
     early = [save(blobs)]
@@ -120,7 +120,7 @@ def test_patch_base_is_unavailable_until_the_rows_from_before_the_first_schema_a
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
-def test_patch_makes_a_randomly_diverged_replica_equal_to_the_donor(tmp_path, seed):
+def test_incremental_snapshot_makes_a_randomly_diverged_replica_equal_to_the_sender(tmp_path, seed):
     chance, keys = Random(seed), [f"key {number}" for number in range(12)]
     one, donor = Driven(Cart, tmp_path / "one", cache_objects=2), Driven(Cart, tmp_path / "donor")
 
@@ -156,7 +156,7 @@ def test_patch_makes_a_randomly_diverged_replica_equal_to_the_donor(tmp_path, se
         assert state(one) == state(donor)
 
 
-def test_patched_replica_loads_old_and_new_rows_written_with_different_schemas(tmp_path):
+def test_rows_of_old_and_new_schemas_are_readable_after_an_incremental_snapshot(tmp_path):
     edited = type(Blob)("Blob", (Blob,), {"__module__": __name__, "__init__": lambda self: setattr(self, "added", 7)})
     one, donor = (Driven(Blob, tmp_path / name) for name in ("one", "donor"))
     for each in (one, donor):

@@ -135,7 +135,7 @@ def test_timers_of_an_unloadable_object_wait_for_a_rollback(baskets, timer):
 
 
 @pytest.mark.slow
-def test_sweep_skips_an_unloadable_object_and_finishes_after_a_rollback(baskets):
+def test_background_migration_skips_an_unloadable_object_and_finishes_after_a_rollback(baskets):
     before = body(baskets, "bob")
     baskets.restart(basket(MutableLine, tags=[]))
     baskets.sleep(1)
@@ -178,7 +178,7 @@ def test_object_with_an_incompatible_timer_fails_on_load_from_protocol_5_on(bask
 
 
 @pytest.mark.slow
-def test_startup_checks_every_object_if_a_record_kind_changes_but_not_for_an_addition(tmp_path, monkeypatch):
+def test_startup_checks_all_objects_after_a_class_is_unfrozen_but_not_after_an_added_attribute(tmp_path, monkeypatch):
     baskets = Driven(basket(FrozenLine), tmp_path)
     baskets.call("alice", "ring")
     baskets.call("bob", "add", "tea")
@@ -292,7 +292,7 @@ def wallets(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("edit", [DropsStep, ReplacesStep, ChangesHelper, HidesAttribute, EmptiesStep])
-def test_changing_a_migrate_step_is_rejected_until_the_sweep_has_ended(wallets, edit):
+def test_changing_a_migrate_step_is_rejected_until_all_objects_are_migrated(wallets, edit):
     pieces = wallets.snapshot()
     with pytest.raises(errors.InvalidArgument, match=r"not migrated yet.*from version 1"):
         wallets.restart(edit, pieces)
@@ -305,7 +305,7 @@ def test_changing_a_migrate_step_is_rejected_until_the_sweep_has_ended(wallets, 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("edit", [AddsStep, MatchesStep])
-def test_later_version_that_keeps_the_migrate_step_can_be_deployed_during_the_sweep(wallets, edit):
+def test_later_version_that_keeps_the_migrate_step_is_accepted_while_objects_are_unmigrated(wallets, edit):
     wallets.restart(edit)
     wallets.upgrade()
     assert [wallets.read(key, "balance") for key in ("00", "59")] == [501, 501]
@@ -382,7 +382,7 @@ def shop(number, *fields):
 
 
 @pytest.mark.slow
-def test_dropping_a_field_that_migrate_uses_is_rejected_until_the_sweep_has_ended(tmp_path):
+def test_dropping_a_field_that_migrate_uses_is_rejected_until_all_objects_are_migrated(tmp_path):
     shops = Driven(shop(1, "euros"), tmp_path)
     shops.call("a", "set_price", 5)
     shops.restart(shop(2, "euros", "cents"))

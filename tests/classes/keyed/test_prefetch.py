@@ -64,7 +64,7 @@ def test_batch_of_entries_loads_its_objects_with_one_select(tmp_path):
     assert len(selects) == 1 and [carts.read(key, "count", "tea") for key in KEYS[1:7]] == [2] * 6
 
 
-def test_batch_of_reads_uses_one_select_and_gets_state_damaged_if_it_fails(tmp_path):
+def test_batch_of_reads_loads_its_objects_with_one_select(tmp_path):
     carts = filled(tmp_path)
     subject, selects = applier(carts.machine), selects_of(carts)
     queries = [{"key": key, "call": ["count", "tea"]} for key in KEYS[:6]]

@@ -18,7 +18,7 @@ def carts(tmp_path):
 
 
 @pytest.mark.parametrize(("protocol", "cursor"), [(5, ""), (6, "ann")])
-def test_sweep_pauses_longer_after_a_large_object_from_protocol_6_on(carts, protocol, cursor):
+def test_background_migration_pauses_longer_after_a_large_object_from_protocol_6_on(carts, protocol, cursor):
     carts.machine.effects_for(True, protocol)
     carts.sleep(0.3)
     assert carts.machine._group.sweep_cursor == cursor
@@ -26,7 +26,7 @@ def test_sweep_pauses_longer_after_a_large_object_from_protocol_6_on(carts, prot
     assert carts.machine.due() is None
 
 
-def test_finished_sweep_leaves_no_object_key_in_the_group_state(carts):
+def test_finished_background_migration_leaves_no_object_key_in_the_snapshot_header(carts):
     carts.sleep(5)
     carts.apply({calls.DELETE: "zoe@example.org"})
     assert b"zoe" not in carts.machine._head(1, 1)

@@ -58,7 +58,7 @@ def test_vacuum_waits_for_free_disk_space(store, tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("piece_bytes", [1, 7, 100])
-def test_remnants_search_finds_a_string_that_spans_snapshot_pieces(piece_bytes):
+def test_search_for_erased_data_finds_a_string_that_spans_snapshot_pieces(piece_bytes):
     data = b"a single instance with " + KEY.encode()
     remnants = Remnants([KEY.encode()])
     remnants.search((data[start : start + piece_bytes] for start in range(0, len(data), piece_bytes)), now_us=0)

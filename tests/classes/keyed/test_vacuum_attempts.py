@@ -45,7 +45,7 @@ def test_vacuum_retry_does_not_rewrite_the_file_again_after_a_reader_blocked_it(
     assert vacuum.request(1)
 
 
-def test_vacuum_raises_sqlite_errors_instead_of_reporting_an_obstacle(db):
+def test_vacuum_propagates_the_sqlite_error_for_a_missing_table(db):
     vacuum = Vacuum()
     vacuum.request(1)
     db.execute("DROP TABLE changes")

@@ -56,7 +56,7 @@ def test_full_outbox_drains_within_twice_its_limit_when_handlers_emit_more_messa
     assert relay.read("b", "calls") == sent * sum(branches**each for each in range(hops))
 
 
-def test_only_calls_keyed_by_a_message_id_may_exceed_the_outbox_limit_and_the_quota(tmp_path):
+def test_call_may_exceed_the_quota_if_its_idempotency_key_is_the_id_of_a_received_message(tmp_path):
     relay, _ = filled(tmp_path, 2)
     message, relay.at.max_state_bytes = relay.apply({calls.RECEIVE: 1}), 1
     assert relay.outcome("apply", relay.addressed("a", {calls.ONCE: ["k", 9, ["send", 0]]}))[0] == "QuotaExceeded"

@@ -121,7 +121,7 @@ def test_a_nested_object_gets_the_default_of_the_edit_that_added_an_attribute(ed
 
 
 @pytest.mark.slow_cases
-def test_field_added_again_after_a_rollback_gives_older_and_newer_values_their_own_defaults(edition, directory):
+def test_cached_result_gets_the_field_default_of_the_first_deployment_after_it_was_cached(edition, directory):
     plain = edition()
     node = Driven(plain.App, directory)
     kept(node, plain, "first")
@@ -146,7 +146,7 @@ def test_under_protocol_4_cached_results_do_not_gain_new_fields(edition):
 
 
 @pytest.mark.slow_cases
-def test_default_of_a_field_added_under_protocol_4_is_pinned_at_protocol_5(edition, directory):
+def test_field_default_deployed_under_protocol_4_stays_fixed_for_cached_results_at_protocol_5(edition, directory):
     node = Driven(edition().App, directory)
     node.machine.effects_for(True, 4)
     once(node, "send")
@@ -182,7 +182,7 @@ def test_replicas_with_different_code_deliver_identical_messages(edition):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("old", KINDS)
-def test_tolerant_decoding_keeps_the_values_of_a_record_whose_kind_changed(edition, old):
+def test_cached_value_keeps_its_fields_if_its_class_changes_kind_such_as_dataclass_to_model(edition, old):
     before = edition(old, "note: str = 'old'")
     plain = before.declared.encode(before.Slip(count=7))
     for new in KINDS:
@@ -213,7 +213,7 @@ def test_cached_value_keeps_its_class_if_a_field_is_removed_after_another_was_ad
     assert kept(node, app)[:2] == (app.Slip(7, 1), app.Slip(7, 1))
 
 
-def test_tolerant_decoding_keeps_a_stored_value_that_a_new_property_would_hide(edition):
+def test_cached_value_keeps_a_stored_field_that_a_new_property_would_hide(edition):
     before = edition(fields="total: int = 14")
     plain = before.declared.encode(before.Slip(7))
     for factor, keeps_class in (2, True), (3, False):
@@ -222,7 +222,7 @@ def test_tolerant_decoding_keeps_a_stored_value_that_a_new_property_would_hide(e
         assert (slip.total, isinstance(slip, app.Slip)) == (14, keeps_class)
 
 
-def test_tolerant_decoding_uses_substitutes_for_missing_or_incompatible_classes(edition):
+def test_cached_value_of_a_missing_or_incompatible_class_decodes_to_generic_data(edition):
     reader = tolerant(edition().declared, substitutes=True)
     slip = {"~object": ["Slip", {"count": 7}]}
     assert [item.count for item in reader.decode({"~set": [slip]})] == [7]  # The class is unhashable.
@@ -233,7 +233,7 @@ def test_tolerant_decoding_uses_substitutes_for_missing_or_incompatible_classes(
     assert reader.decode({"~defaultdict": ["Gone", [["a", 1]]]}) == {"a": 1}
 
 
-def test_as_declared_raises_a_renamed_exception_class_registered_under_its_old_name(edition):
+def test_cached_exception_arrives_as_its_renamed_class_if_that_is_declared_under_the_old_name(edition):
     app = edition(Refused="Declined")
     error = as_declared(errors.TransitionFailed("Refused", "no"), raftplug.Types(Refused=app.Declined))
     assert isinstance(error, app.Declined)
@@ -241,7 +241,7 @@ def test_as_declared_raises_a_renamed_exception_class_registered_under_its_old_n
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_keyed", [False, True])
-def test_old_message_gets_substitutes_but_a_new_message_fails_on_an_outdated_worker(edition, is_keyed):
+def test_message_of_a_renamed_class_is_readable_by_newer_workers_but_not_by_older_ones(edition, is_keyed):
     old, new = edition(), edition(Slip="Bill", GOOD="FINE")
     machine = raftplug.keyed if is_keyed else lambda kind: kind
 
@@ -280,7 +280,7 @@ class Office(raftplug.Replicated):
         self.fees.rate += 1
 
 
-def test_schema_includes_the_defaults_of_a_nested_object_even_without_seals(caplog):
+def test_schema_includes_the_defaults_of_a_nested_object_even_before_protocol_3(caplog):
     machine = attached(Office())
     machine.effects_for(False)  # As at a node's start, before the log is read.
     shape = ClassSchema.decode(machine.own_schema())

@@ -75,7 +75,7 @@ def test_full_quota_evicts_no_idempotency_key_and_quota_exceeded_is_not_cached(d
     assert once(driven, "39", "add", "tea") == 1 + max(each for each in outcomes if type(each) is int)
 
 
-def test_without_seals_idempotency_keys_are_rejected_and_the_snapshot_has_no_ledger():
+def test_idempotency_keys_are_rejected_before_protocol_3():
     single = Driven(Cart)
     single.machine.effects_for(False)
     assert once(single, "k", "add", "tea")[0] == single.outcome("apply", {calls.RECEIVE: 1})[0] == "ValueError"
@@ -179,7 +179,7 @@ class Post(raftplug.Replicated):
         return self.count
 
 
-def test_messages_of_one_call_count_together_and_may_fill_history_bytes_exactly():
+def test_call_fails_if_its_messages_together_exceed_history_bytes_by_one_byte():
     post = Driven(Post)
     assert post.outcome("call", "", "send", 1 << 20)[0] == "TooLarge"
     post.call("", "send", 9)
@@ -201,7 +201,7 @@ def test_message_ids_increase_with_the_log_index():
     assert ids == sorted(set(ids))
 
 
-def test_without_seals_receive_is_rejected_until_the_first_message_is_emitted():
+def test_before_protocol_3_receive_is_rejected_until_the_first_message_is_emitted():
     post = Driven(Post)
     post.machine.effects_for(False)
     post.at.history_bytes = 500
@@ -211,7 +211,7 @@ def test_without_seals_receive_is_rejected_until_the_first_message_is_emitted():
     assert post.apply({calls.RECEIVE: 1})[:3] == [id, 1, ""]
 
 
-def test_due_is_the_earliest_lease_or_key_expiry_and_an_expired_lease_cannot_be_deferred():
+def test_next_tick_is_due_when_the_first_message_lease_or_idempotency_key_expires():
     post = Driven(Post)
     (id,) = once(post, "k", "send", 1)
     post.apply({calls.RECEIVE: 5})
@@ -294,7 +294,7 @@ def test_loading_a_snapshot_without_idempotency_records_removes_existing_records
     assert once(post, "k", "note") == 1
 
 
-def test_worker_waits_while_all_messages_are_leased_and_only_the_lease_holder_can_defer():
+def test_only_the_worker_that_holds_the_lease_can_defer_a_message():
     post = Driven(Post)
     (id,) = post.call("", "send", 1)
     post.apply({calls.RECEIVE: 5})

@@ -63,7 +63,7 @@ ARGUMENTS = {
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("arguments", ARGUMENTS)
 @pytest.mark.parametrize("is_marked", [True, False])
-def test_idempotency_record_is_charged_the_same_under_protocols_3_and_5_and_stays_bounded(arguments, is_marked):
+def test_idempotency_record_uses_the_same_quota_under_protocols_3_and_5_for_any_arguments(arguments, is_marked):
     kind, (args, kwargs), sizes = shop(), ARGUMENTS[arguments], {}
     transition = marked(kind, request(kind, *args, **kwargs))
     if not is_marked:
@@ -92,14 +92,14 @@ def test_idempotency_record_of_a_transaction_is_charged_only_for_its_key_and_res
 
 
 @pytest.mark.parametrize("marks", [[bytes(100_000)], [[bytes(10_000)]] * 100, [[1, 2, {"a": "b" * 100_000}]]])
-def test_oversized_call_fingerprints_are_rejected_before_the_call_runs(marks):
+def test_idempotent_call_with_oversized_argument_hashes_is_rejected_before_it_runs(marks):
     node = Driven(shop())
     assert node.outcome("apply", {calls.ONCE: ["key", 60, ["place"]], calls.MARKS: marks})[0] == "InvalidArgument"
     assert (stored_bytes(node), node.call("", "place")) == (0, 1)
 
 
 @pytest.mark.slow
-def test_retry_with_a_summarized_fingerprint_still_matches_after_a_field_is_added():
+def test_idempotent_retry_with_a_700_field_argument_still_matches_after_a_field_is_added():
     def outcome(*more_fields, first=0):
         wide = make_dataclass("Wide", [*((f"field{number}", int) for number in range(700)), *more_fields])
         kind = shop(wide)

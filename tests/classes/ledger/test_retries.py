@@ -114,7 +114,7 @@ def test_after_an_edit_an_identical_retry_gets_the_first_result_and_other_calls_
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("protocol", [3, 4])
 @pytest.mark.parametrize("edit", ["new field", "new factory", "new attribute", "order of fields"])
-def test_retry_without_fingerprints_from_release_0_4_still_matches_after_an_edit(edition, edit, protocol):
+def test_idempotent_retry_in_the_format_of_release_0_4_still_matches_after_a_class_edit(edition, edit, protocol):
     old, new = edition(), edition(*EDITS[edit])
     node = Driven(old.App)
     node.machine.effects_for(True, protocol)
@@ -125,7 +125,7 @@ def test_retry_without_fingerprints_from_release_0_4_still_matches_after_an_edit
     assert [send(node, new, *each, is_marked=False) for each in again] == [1, 2, "IdempotencyConflict"]
 
 
-def test_value_in_a_new_field_conflicts_and_a_signature_mismatch_is_not_cached(edition):
+def test_retry_that_sets_a_newly_added_field_raises_idempotency_conflict(edition):
     old, new, wider = edition(), edition(*EDITS["new field"]), edition('note=""', 'note="", more=0')
     node = Driven(old.App)
     send(node, old, "a", payments(old))
@@ -148,7 +148,7 @@ def test_cached_result_is_readable_after_its_classes_are_renamed_or_edited(editi
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("keep_bugs", [True, False])
-def test_keep_bugs_false_skips_caching_bugs_but_still_caches_deliberate_exceptions(edition, keep_bugs):
+def test_idempotent_with_keep_bugs_false_caches_only_deliberately_raised_exceptions(edition, keep_bugs):
     app = edition()
     with VirtualCluster(app.App) as cluster:
         proxy = raftplug.proxy(app.App, cluster.client)

@@ -80,14 +80,14 @@ def test_oldest_failed_timers_are_dropped_and_reported_beyond_the_group_budget(s
     assert shop.machine.store.run("SELECT * FROM receipts") == []
 
 
-def test_an_object_beyond_its_budget_loses_only_its_own_timers(tmp_path):
+def test_object_with_too_many_failed_timers_loses_only_its_own_oldest_ones(tmp_path):
     shop = Driven(Shop, tmp_path)
     other = sell(shop, "a1", 300_000)
     failed = [sell(shop, "a", 300_000) for _ in range(6)]
     assert ids(shop) == [other, *failed[-3:]]
 
 
-def test_timer_arguments_count_toward_the_budget_only_once_the_state_drops_them(shop, key):
+def test_arguments_shared_with_the_state_do_not_count_toward_the_failed_timer_byte_limit(shop, key):
     shop.at.max_state_bytes = 13_000
     shop.at.history_bytes = 35_000
     sell(shop, key, 10_000, shares=True)

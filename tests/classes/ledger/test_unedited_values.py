@@ -47,7 +47,7 @@ class Rejected(Coded, Exception):
 
 
 @pytest.mark.parametrize("kind", [Priced, Coded, Late])
-def test_tolerant_decoding_uses_no_substitute_for_an_unusual_but_unedited_class(kind):
+def test_cached_value_of_an_unusual_but_unedited_class_decodes_to_that_class(kind):
     declared = raftplug.Types(kind)
     plain = declared.encode(kind())
     value = tolerant(declared, substitutes=True).decode(plain)
@@ -55,7 +55,7 @@ def test_tolerant_decoding_uses_no_substitute_for_an_unusual_but_unedited_class(
     assert vars(value) == vars(declared.decode(plain))
 
 
-def test_as_declared_restores_exception_fields_that_are_not_init_arguments():
+def test_cached_exception_keeps_fields_that_are_not_init_arguments():
     error = errors.TransitionFailed("Rejected", "no")
     error.fields = {"detail": "more"}
     raised = as_declared(error, tolerant(raftplug.Types(Rejected), substitutes=True))

@@ -105,7 +105,7 @@ def test_a_write_to_a_models_dict_from_outside_causes_a_warning(change, check):
         ("fill({}, vars(self))", "# nothing"),
     ],
 )
-def test_a_write_in_a_mixin_or_a_helper_causes_a_warning(edit, mark, check):
+def test_write_to_the_dict_of_a_model_in_a_mixin_or_helper_causes_a_warning(edit, mark, check):
     check(edit, mark=mark)
 
 

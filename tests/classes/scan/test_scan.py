@@ -29,7 +29,7 @@ def load(monkeypatch):
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize(("advice", "refused_on", "body"), [(*key, each) for key in HAZARDS for each in HAZARDS[key]])
-def test_hazard_is_rejected_but_only_warns_if_earlier_releases_accepted_it(load, caplog, advice, refused_on, body):
+def test_nondeterministic_code_is_rejected_or_only_warns_if_earlier_releases_accepted_it(load, caplog, advice, refused_on, body):
     finding = rf"shop\.py:\d+: .*{advice}"
     if sys.version_info.minor in refused_on:
         with pytest.raises(errors.UnsafeCode, match=finding):
@@ -49,12 +49,12 @@ def test_class_with_a_scan_warning_runs_and_warns_only_once(load, caplog):
     assert f"shop.py:{HEAD.count(chr(10)) + 2}: iteration over a set" in record.message
 
 
-def test_unchecked_silences_a_warning(load, caplog):
+def test_unchecked_decorator_silences_a_determinism_warning(load, caplog):
     load("listed(ROLES)", HEAD.replace("def listed", "@raftplug.unchecked\ndef listed"))
     assert not caplog.records
 
 
-def test_the_basic_scan_decides_if_the_thorough_one_fails(load, monkeypatch, caplog):
+def test_determinism_scan_falls_back_to_basic_checks_if_the_thorough_checks_crash(load, monkeypatch, caplog):
     monkeypatch.setattr(Scan, "thorough", lambda _: 1 / 0)
     assert load("pass").change() is None and "only partly checked" in caplog.text
     with pytest.raises(errors.UnsafeCode):
@@ -65,20 +65,20 @@ def test_the_basic_scan_decides_if_the_thorough_one_fails(load, monkeypatch, cap
 @pytest.mark.parametrize(
     ("line", "body"), [("import time as late", "late.time()"), ("from timeit import default_timer as late", "late()")]
 )
-def test_a_lazy_import_hides_no_clock(load, caplog, monkeypatch, line, body):
+def test_scan_warns_about_a_clock_call_through_a_lazy_import(load, caplog, monkeypatch, line, body):
     monkeypatch.delitem(sys.modules, "timeit", raising=False)  # A name from a loaded module is bound immediately.
     load(body, f"lazy {line}{HEAD}")
     assert "logged.now" in caplog.text
 
 
-def test_unsafe_code_error_names_the_line_of_the_hazard(load):
+def test_unsafe_code_error_names_the_line_of_the_nondeterministic_call(load):
     with pytest.raises(errors.UnsafeCode, match=rf"shop\.py:{HEAD.count(chr(10)) + 2}: uuid\.uuid4: use"):
         load("pass\nself.items.append(uuid.uuid4())")
 
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("body", HARMLESS)
-def test_harmless_code_is_accepted_and_runs(load, caplog, body):
+def test_deterministic_code_passes_the_scan_without_a_warning(load, caplog, body):
     assert load(body).change() is None and not caplog.records
 
 
@@ -107,7 +107,7 @@ def with_table(value):
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("key", [object(), (1, object()), sys], ids=["object", "tuple", "uncopyable"])
 @pytest.mark.parametrize("is_added_later", [False, True])
-def test_constant_with_uncopyable_keys_fails_no_call_and_other_constants_stay_watched(load, key, is_added_later):
+def test_constant_dict_with_uncopyable_keys_does_not_disable_mutation_checks_of_other_constants(load, key, is_added_later):
     shop = load("self.items.append(len(TABLE))\nif order: dict(TEMPLATE)['tags'].append(1)", with_table("{}"))
     table = sys.modules["scanned_shop"].TABLE
     table[key] = 1
@@ -177,7 +177,7 @@ def test_an_attribute_of_the_class_cannot_be_assigned_in_a_call(load):
         ("class X(enum.Enum):\n A = 1\n b = functools.cached_property(lambda s: 1)", "X.A", None),
     ],
 )
-def test_scan_result_depends_on_the_value_and_use_of_a_global(load, caplog, setup, body, advice):
+def test_scan_reports_nondeterministic_uses_of_globals_and_accepts_harmless_lookalikes(load, caplog, setup, body, advice):
     head = f"""import datetime, enum, functools, pathlib, time, uuid, pydantic, raftplug
 def library(code): return eval('lambda: ' + code, dict(__name__='pydantic.other', time=time, uuid=uuid))
 {setup}
@@ -193,14 +193,14 @@ class Shop(raftplug.Replicated):
     assert advice in found if advice else not found
 
 
-def test_a_call_is_not_blamed_for_a_change_of_a_constant_by_other_code(load):
+def test_call_succeeds_after_code_outside_any_call_has_mutated_a_module_constant(load):
     shop = load("return RATES['EUR']")
     sys.modules["scanned_shop"].RATES["EUR"] = 2
     assert shop.change() == 2
 
 
 @pytest.mark.parametrize(("name", "use"), [("sched", "scheduler"), ("getpass", "getuser"), ("colorsys", None)])
-def test_the_scan_imports_only_modules_with_hazards(load, monkeypatch, name, use):
+def test_scan_imports_a_stdlib_module_only_if_it_has_known_nondeterministic_functions(load, monkeypatch, name, use):
     monkeypatch.delitem(sys.modules, name, raising=False)
     with pytest.raises(errors.UnsafeCode) if name == "getpass" else nullcontext():
         load(f"import {name}; {name}.{use or 'ONE_THIRD'}")
@@ -212,13 +212,13 @@ def test_read_only_state_error_names_the_constant_that_changed(load):
         load("len(RATES), dict(TEMPLATE)['tags'].append(1)").change()
 
 
-def test_the_scan_imports_no_library(load, monkeypatch):
+def test_scan_does_not_import_a_third_party_library_that_a_method_imports(load, monkeypatch):
     monkeypatch.delitem(sys.modules, "faker", raising=False)
     monkeypatch.setattr("raftplug.classes.scan.bytecode.import_module", pytest.fail)
     load("import faker")
 
 
-def test_global_path_is_rejected_but_a_clock_in_a_partial_keyword_only_warns(load, caplog):
+def test_scan_only_warns_about_a_clock_passed_as_a_functools_partial_keyword(load, caplog):
     head = "import functools, pathlib, time\nX, Y = pathlib.Path(), functools.partial(dict, a=time.time)" + HEAD
     assert load("Y()", head) and "logged.now" in caplog.text
     with pytest.raises(errors.UnsafeCode):
@@ -248,7 +248,7 @@ def test_a_method_may_wrap_a_built_in_function(load, caplog):
 
 
 @pytest.mark.parametrize(("items", "is_watched"), [(100, True), (101, False)])
-def test_mutating_a_constant_fails_the_call_only_up_to_100_items_as_in_release_0_3_0(load, items, is_watched):
+def test_mutation_of_a_constant_is_detected_only_if_it_has_at_most_100_items(load, items, is_watched):
     shop = load("[X][0].pop()", f"X = [0] * {items}" + HEAD.replace(", seen=[]", ""))
     with pytest.raises(errors.ReadOnlyState) if is_watched else nullcontext():
         shop.change()
@@ -256,7 +256,7 @@ def test_mutating_a_constant_fails_the_call_only_up_to_100_items_as_in_release_0
 
 
 @pytest.mark.skipif(sys.version_info < (3, 15), reason="lazy imports are new in Python 3.15")
-def test_a_lazy_import_of_the_application_is_followed_only_once_it_is_loaded(load, caplog, monkeypatch, tmp_path):
+def test_scan_follows_a_lazy_import_of_an_application_module_only_once_it_is_loaded(load, caplog, monkeypatch, tmp_path):
     (tmp_path / "late_clock.py").write_text("from time import time")
     monkeypatch.syspath_prepend(tmp_path)
     load("late_clock.time()", f"lazy import late_clock{HEAD}")
@@ -271,7 +271,7 @@ def test_cached_property_error_names_the_line_of_the_decorator(load):
         load("pass", head)
 
 
-def test_set_in_the_middle_of_an_or_chain_only_warns_and_a_sorted_set_is_accepted(load, caplog):
+def test_scan_warns_about_iterating_a_set_in_the_middle_of_an_or_expression(load, caplog):
     harmless = "sorted(b for a in self.items for b in ROLES)"
     shop = load(harmless)
     assert not caplog.records and shop.change() is None

@@ -159,7 +159,7 @@ def followed(root, value):
     return root
 
 
-def test_sharing_cannot_make_the_json_grow_exponentially():
+def test_json_stays_small_for_lists_that_share_items_at_every_nesting_level():
     value = ["x" * 64_000]
     for _ in range(60):
         value = [value, value]
@@ -171,7 +171,7 @@ def test_sharing_cannot_make_the_json_grow_exponentially():
     assert value == ["x" * 64_000]
 
 
-def test_a_chain_that_is_deeper_than_the_stack_is_written_whole():
+def test_objects_nested_deeper_than_the_recursion_limit_are_fully_converted_to_json():
     chain = "end"
     for _ in range(2_000):
         chain = Link(chain)

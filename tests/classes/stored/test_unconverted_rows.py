@@ -56,7 +56,7 @@ def filled(kind, directory, *call, **options):
     return driven
 
 
-def test_snapshot_contents_include_added_attributes_and_fields_before_the_sweep(tmp_path):
+def test_export_includes_added_attributes_and_fields_before_the_rows_are_rewritten(tmp_path):
     driven = filled(edit(0), tmp_path, "add", 7)
     driven.restart(edit(1))
     driven.call(KEYS[0], "add", 8)
@@ -67,7 +67,7 @@ def test_snapshot_contents_include_added_attributes_and_fields_before_the_sweep(
     assert states(driven) == before
 
 
-def test_added_alias_of_an_old_attribute_raises_upgrade_pending_until_the_sweep(tmp_path):
+def test_export_of_an_added_alias_attribute_raises_upgrade_pending_until_the_rows_are_rewritten(tmp_path):
     driven = filled(edit(2), tmp_path, "add", 7)
     driven.restart(edit(3))
     with pytest.raises(UpgradePending):
@@ -76,7 +76,7 @@ def test_added_alias_of_an_old_attribute_raises_upgrade_pending_until_the_sweep(
     assert states(driven)[KEYS[0]]["alias"] == [{"count": 7, "tags": []}]
 
 
-def test_added_attribute_raises_upgrade_pending_if_no_schema_was_logged(tmp_path):
+def test_export_after_adding_an_attribute_raises_upgrade_pending_if_no_schema_was_logged(tmp_path):
     driven = filled(edit(0), tmp_path, "add", 7, logs_schemas=False)
     assert len(states(driven)) == len(KEYS)
     driven.restart(edit(1))
@@ -86,7 +86,7 @@ def test_added_attribute_raises_upgrade_pending_if_no_schema_was_logged(tmp_path
 
 @pytest.mark.slow
 @pytest.mark.parametrize("logs_schemas", [True, False])
-def test_unmigrated_objects_raise_upgrade_pending_and_show_their_old_version(tmp_path, logs_schemas):
+def test_export_of_unmigrated_objects_raises_upgrade_pending(tmp_path, logs_schemas):
     driven = filled(Cart, tmp_path, "add", "tea", logs_schemas=logs_schemas)
     driven.restart(Cart2)
     driven.upgrade()

@@ -41,7 +41,7 @@ def values_in(body):
 
 
 @pytest.mark.parametrize("size", [0, 1, 6, 7, 8, 12, 13, 14, 15, 16, 27, 28, 29, 10_000])
-def test_a_container_of_any_size_is_written_as_its_count_and_its_values(size):
+def test_container_of_any_size_is_serialized_as_its_count_followed_by_its_values(size):
     box = Box()
     state = driven(box).state
     box.put(list(range(size)))

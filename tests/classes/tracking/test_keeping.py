@@ -41,7 +41,7 @@ print(ascii([played(*each) for each in ast.literal_eval(sys.stdin.read())]))
 
 
 @pytest.mark.slow
-def test_a_new_process_continues_from_any_snapshot_with_equal_states_and_effects():
+def test_new_process_restored_from_a_snapshot_gives_the_same_results_as_the_original():
     cases, expected = [], []
     for random in map(Random, range(40)):
         odd = [random.choice(ODD).replace("VALUE", random.choice(VALUES)) for _ in range(20)]
@@ -56,14 +56,14 @@ def test_a_new_process_continues_from_any_snapshot_with_equal_states_and_effects
 
 
 @pytest.mark.parametrize("value", ["object()", "print", "bytearray(1)", "{Plain([]): 1}", "defaultdict(lambda: 1)"])
-def test_an_untracked_value_that_would_not_load_fails_the_snapshot(value):
+def test_snapshot_fails_on_an_unstorable_value_inserted_by_heapq(value):
     subject = Tracked()
     subject.run(f"heapq.heappush(s.heap, (1, {value}))")
     with pytest.raises(errors.InvalidTransition):
         snapshot_of(subject)
 
 
-def test_snapshot_in_progress_excludes_later_untracked_changes_or_fails(caplog):
+def test_snapshot_in_progress_fails_instead_of_including_later_changes_to_heapq_items(caplog):
     subject = Tracked()
     parts = driven(subject).stream_snapshot(1, 1)
     subject.run("heapq.heappush(s.heap, {'tries': 0})")
@@ -131,7 +131,7 @@ def test_stored_frozen_module_constant_keeps_its_identity_after_a_snapshot():
         assert each.value[:2] == [NOBODY, TOKENS["all"]] and len(set(each.value)) == 3
 
 
-def test_enum_member_created_by_missing_survives_a_snapshot():
+def test_enum_member_created_by_the_missing_hook_survives_a_snapshot():
     class Code(enum.Enum):
         OK = 0
 
@@ -245,7 +245,7 @@ def test_a_descriptor_that_writes_to_the_dict_of_a_stored_object_is_tracked():
         ("s.value = s.heap[0], s.heap[1]", "s.value = s.heap[1], s.heap[0]", 1780871094),
     ],
 )
-def test_take_changes_distinguishes_edits_for_which_the_older_take_effects_collides(one, other, effects):
+def test_change_checksum_distinguishes_writes_that_collide_under_the_older_checksum(one, other, effects):
     first = Tracked()
     driven(first).effects_for(True)
     first.run("s.heap.insert(0, []); s.sorted.insert(0, {}); s.sorted.insert(0, {})")
@@ -285,7 +285,7 @@ def test_concurrent_first_use_of_a_class_and_its_types_is_thread_safe():
         sys.setswitchinterval(interval)
 
 
-def test_types_known_is_complete_if_another_thread_resolves_classes_during_its_copy():
+def test_list_of_known_types_is_complete_while_another_thread_resolves_classes():
     class Interrupted(dict):
         def copy(self):
             if others:
@@ -359,7 +359,7 @@ def test_deleted_field_stays_deleted_after_a_rolled_back_assignment_and_a_snapsh
     assert not hasattr(made.slotted, "count") and not hasattr(made.item, "parts")
 
 
-def test_containers_in_visits_a_shared_container_only_once():
+def test_search_for_containers_visits_a_shared_container_only_once():
     data = []
     for _ in range(100):
         data = [data, data]
@@ -367,7 +367,7 @@ def test_containers_in_visits_a_shared_container_only_once():
 
 
 @pytest.mark.parametrize(("items", "is_found"), [(1_000, True), (1_001, False)])
-def test_frozen_constants_searches_only_containers_of_up_to_1000_items(items, is_found):
+def test_search_for_frozen_constants_skips_containers_of_over_1000_items(items, is_found):
     kind = make_dataclass("Unit", [], frozen=True)
     machine = type("Machine", (), {"UNITS": [kind(), *range(items - 1)]})
     assert ("Machine.UNITS[0]" in frozen_constants(machine, raftplug.Types(kind))) == is_found

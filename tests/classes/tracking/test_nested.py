@@ -75,7 +75,7 @@ class Shop(raftplug.Replicated):
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("is_keyed", [False, True])
-def test_nested_objects_roll_back_have_timers_and_pass_through_snapshots(tmp_path, is_keyed):
+def test_nested_replicated_objects_behave_the_same_with_and_without_restarts(tmp_path, is_keyed):
     shops = [Driven(Shop, tmp_path / name if is_keyed else None) for name in "12"]
     steps = [
         (("order",), 1),
@@ -109,7 +109,7 @@ def test_nested_objects_behave_the_same_in_a_unit_test_and_in_a_cluster():
     assert testing.with_key(Shop(), "alice").owner() == "alice"
 
 
-def test_nested_objects_keep_their_old_behavior_until_the_protocol_is_upgraded(caplog):
+def test_nested_replicated_objects_become_atomic_and_storable_only_after_a_protocol_upgrade(caplog):
     shop = Driven(Shop, logs_schemas=False)
     shop.machine.effects_for(False)
     assert shop.machine.digest() == b"1 3853012886"  # As release 0.3.0 has it.
@@ -151,7 +151,7 @@ class House(raftplug.Replicated):
         return [each.clock.rung for each in (self, *self.rooms)]
 
 
-def test_nested_init_timers_run_in_a_new_group_and_a_class_may_nest_itself():
+def test_timer_set_in_the_init_of_a_nested_object_runs_in_a_new_group():
     house = Driven(House)
     for rules in ((False,), (True, 3), (True,)):
         house.machine.effects_for(*rules)

@@ -202,7 +202,7 @@ def walks():
 
 
 @pytest.mark.slow
-def test_size_accounting_walks_a_bounded_part_of_a_large_state_per_call_or_quota_error():
+def test_measuring_the_size_after_a_call_visits_only_a_bounded_part_of_a_large_state():
     by_calls, by_refusal = in_python_core(walks)
     assert by_calls < 3_000 and by_refusal < 10
 
@@ -224,7 +224,7 @@ def history(runs):
 
 
 @pytest.mark.slow
-def test_both_cores_give_equal_sizes_checksums_and_snapshots():
+def test_compiled_and_interpreted_code_give_equal_sizes_checksums_and_snapshots():
     if raftplug.core.compiled_classes() is None:
         pytest.skip("this process runs the Python core")
     runs = []
@@ -256,7 +256,7 @@ def test_periodic_timer_keeps_running_while_the_state_is_over_the_quota():
     assert one.machine.subject.runs == 6
 
 
-def test_group_without_seals_is_measured_but_refuses_nothing():
+def test_before_protocol_3_the_state_size_is_measured_but_the_quota_is_not_enforced():
     one = Driven(Graph)
     one.machine.effects_for(False)
     one.at.max_state_bytes = 1_000
@@ -288,7 +288,7 @@ class Scripted(raftplug.Replicated):
     run = Tracked.run
 
 
-def test_each_kind_of_value_counts_the_same_in_every_release():
+def test_each_kind_of_value_adds_a_fixed_known_number_of_bytes_to_the_state_size():
     """Replicas that sized a value differently would disagree on which calls exceed the quota."""
     one = Driven(Graph)
     one.call("", "put", 0, None)
@@ -328,7 +328,7 @@ def test_a_call_may_fill_the_quota_to_its_last_byte(calls):
     assert one.machine.state.size.settle() == shown(free)
 
 
-def test_new_idempotency_record_needs_a_free_byte_and_garbage_does_not_count():
+def test_new_idempotency_key_is_accepted_only_if_the_reachable_state_is_below_the_quota():
     one = Driven(Graph)
     one.call("", "ring", 0, 1_000)
     one.call("", "put", 0, None)

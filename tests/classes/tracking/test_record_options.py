@@ -303,7 +303,7 @@ def test_a_record_behaves_as_in_plain_python(case, is_keyed, imported, tmp_path)
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("case", CACHING)
-def test_a_record_with_a_cache_is_refused_with_the_reason(case, imported):
+def test_stored_class_with_a_cached_member_is_rejected_with_the_reason(case, imported):
     with pytest.raises(RaftplugError, match=r"cache .*outlast changes|not part of the state; use @property"):
         imported(GRID[case] + SHELF).Shelf()
 
@@ -319,7 +319,7 @@ class Holder(raftplug.Replicated):
 """
 
 
-def test_slots_dataclass_base_is_declared_despite_the_original_class_it_replaced(imported):
+def test_instance_of_the_base_class_of_a_slots_dataclass_can_be_stored(imported):
     source = record(
         "dataclass(frozen=True, slots=True)",
         "base: Base = None",
@@ -334,7 +334,7 @@ def test_slots_dataclass_base_is_declared_despite_the_original_class_it_replaced
     assert driven.machine.subject.thing == module.make(1)
 
 
-def test_two_classes_with_slots_and_one_name_are_still_refused(imported):
+def test_declaring_two_slots_dataclasses_with_the_same_name_is_rejected(imported):
     source = record("dataclass(frozen=True, slots=True)")
     module = imported(f"{source}\nFirst = Thing\n{source}")
     with pytest.raises(InvalidArgument, match="two declared classes are named Thing"):

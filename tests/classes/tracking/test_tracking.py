@@ -37,14 +37,14 @@ from support.statements import NAMES, STATEMENTS, Tracked, Untracked, execute, o
 @settings(max_examples=12)
 @given(st.integers(0, 1 << 32))
 @pytest.mark.slow
-def test_random_statements_equal_an_untracked_copy_in_result_rollback_and_snapshot(seed):
+def test_random_statements_give_the_same_results_on_replicated_state_as_on_plain_objects(seed):
     compare_random_statements(seed)
 
 
 @pytest.mark.slow
 @settings(max_examples=48)
 @given(st.integers(1 << 32, 1 << 33))
-def test_more_random_statements_equal_an_untracked_copy(seed):
+def test_random_statements_on_replicated_state_match_plain_objects_for_more_seeds(seed):
     compare_random_statements(seed)
 
 
@@ -125,7 +125,7 @@ def test_a_value_that_cannot_be_stored_fails_its_call_and_changes_nothing(value,
     assert snapshot_of(subject) == before
 
 
-def test_a_long_chain_and_a_reference_to_the_object_survive_a_snapshot():
+def test_deeply_nested_list_and_a_reference_to_self_survive_a_snapshot():
     subject = Tracked()
     subject.run("for _ in range(5000): s.value = [s.value]\ns.item.parts = s")
     copied = restored(Tracked, snapshot_of(subject))
@@ -184,7 +184,7 @@ def test_the_heap_functions_return_items_in_order():
     assert sorted(heap) == mirror
 
 
-def test_gc_freeze_follows_a_slow_collection_and_is_undone_when_the_heap_outgrows_the_state(monkeypatch):
+def test_gc_freeze_is_undone_when_a_large_state_shrinks(monkeypatch):
     calls, watcher, machine = [], collector._Collector(), Tracked()
     monkeypatch.setattr(collector, "_SLOW_S", -1)
     monkeypatch.setattr(gc, "callbacks", [])
@@ -207,7 +207,7 @@ def test_gc_freeze_follows_a_slow_collection_and_is_undone_when_the_heap_outgrow
     assert calls == ["freeze", "unfreeze"]
 
 
-def test_snapshots_of_small_states_beside_a_large_one_rarely_measure_the_heap(monkeypatch):
+def test_garbage_collector_tuning_rarely_measures_the_heap_for_small_states(monkeypatch):
     watcher, large, small, measure = collector._Collector(), Tracked(), Tracked(), Mock(return_value=10**6)
     monkeypatch.setattr(collector, "_SLOW_S", -1)
     monkeypatch.setattr(collector, "gc", Mock(callbacks=[]))
@@ -288,7 +288,7 @@ def test_frozenset_key_iterates_in_sorted_order_as_soon_as_it_is_stored():
     assert [list(key) for each in vars(subject).values() for key in each] == [[1, 8]] * 4
 
 
-def test_values_that_bypassed_the_tracking_are_loaded_as_ordinary_ones():
+def test_values_added_through_unbound_list_or_set_methods_survive_a_snapshot():
     (subject := Holder()).run("s.items, s.tags = [], {1}")
     subject.run("list.extend(s.items, [{1}, deque([2]), {3: [4]}, Item('a')]); set.add(s.tags, 2)")
     made = restored(Holder, snapshot_of(subject))
@@ -360,7 +360,7 @@ def test_a_time_is_stored_only_with_a_zone_that_can_be_loaded_by_its_name(monkey
         snapshot_of(subject)
 
 
-def test_type_of_a_stored_model_constructs_and_copies_equal_models(monkeypatch):
+def test_stored_pydantic_model_equals_its_copy_and_a_new_instance_of_its_type(monkeypatch):
     class Named(Model):
         name: str
 
@@ -369,20 +369,20 @@ def test_type_of_a_stored_model_constructs_and_copies_equal_models(monkeypatch):
     assert subject.value.model_copy() == type(subject.value)(name="a") == Named(name="a")
 
 
-def test_a_call_cannot_write_to_the_dict_of_a_record_that_it_has_not_changed():
+def test_writing_through_vars_to_an_unchanged_stored_object_raises_type_error():
     (subject := Holder()).run("s.item = Item('a')")
     assert outcome(subject, "s.value = 1; vars(s.item)['name'] = 'b'") is TypeError
 
 
 @pytest.mark.parametrize("has_seals", [False, True])
-def test_without_seals_a_stored_tuple_is_a_copy_as_in_release_0_3_0(has_seals):
+def test_assigning_a_stored_tuple_copies_it_only_before_protocol_3(has_seals):
     driven(subject := Holder()).effects_for(has_seals)
     subject.run("s.a, s.b = (1, 2), (Color.RED,)")
     subject.run("s.c, s.d = s.a, s.b")
     assert (subject.c is subject.a, subject.d is subject.b) == (has_seals, has_seals)
 
 
-def test_named_tuple_subclass_drops_extra_attributes_and_a_key_without_eq_is_rejected(monkeypatch):
+def test_storing_a_named_tuple_subclass_drops_its_extra_attributes(monkeypatch):
     loose, opaque = type("Loose", (Pair,), {}), type("Opaque", (), {})
     monkeypatch.setitem(NAMES, "kinds", (loose, opaque))
     types = raftplug.Types(loose, raftplug.StoredAs(opaque, lambda _: 0, lambda _: opaque()))
@@ -392,7 +392,7 @@ def test_named_tuple_subclass_drops_extra_attributes_and_a_key_without_eq_is_rej
         subject.run("s.value = {kinds[1]()}")
 
 
-def test_a_large_dict_remembers_a_bounded_number_of_deleted_keys():
+def test_large_dict_discards_its_key_order_bookkeeping_after_many_deletions():
     (subject := Holder()).run("s.value = dict.fromkeys(range(70))")
     subject.run("for key in range(100): s.value[key + 70] = s.value.pop(key)")
     assert subject.value._order is None
@@ -441,7 +441,7 @@ def test_named_tuple_subclass_instance_keeps_its_identity_across_calls(monkeypat
     assert subject.a is subject.b
 
 
-def test_an_attrs_object_that_was_stored_without_seals_is_refused_as_a_key_with_a_remedy(monkeypatch):
+def test_using_an_attrs_object_stored_before_protocol_3_as_a_key_fails_and_suggests_a_copy(monkeypatch):
     subject = holder(monkeypatch, attrs.make_class("Own", ["a"], frozen=True, unsafe_hash=True))
     driven(subject).effects_for(False)
     subject.run("s.a = Own(1)")
@@ -451,7 +451,7 @@ def test_an_attrs_object_that_was_stored_without_seals_is_refused_as_a_key_with_
             subject.run("s.b = {s.a}")
 
 
-def test_without_seals_another_replicated_object_is_accepted_as_in_release_0_3_0(monkeypatch):
+def test_storing_another_replicated_object_is_accepted_before_protocol_3(monkeypatch):
     monkeypatch.setitem(NAMES, "other", other := Holder())
     driven(subject := Holder()).effects_for(False)
     subject.run("s.value = other")
@@ -463,24 +463,24 @@ def test_the_class_of_a_stored_root_model_takes_a_positional_argument(monkeypatc
     assert type(subject.value)(2) == kind(2)
 
 
-def test_the_tracked_subclass_of_a_class_is_never_declared(monkeypatch):
+def test_declared_types_omit_the_subclass_generated_for_change_tracking(monkeypatch):
     holder(monkeypatch, kind := type("Own", (), {})).run("s.value = Own()")
     assert [*raftplug.Types(Other=kind).known()] == ["Other"]
 
 
 @pytest.mark.parametrize("value", [{}, {"a": 1}, {"a": 1, "b": 2}])
-def test_an_untracked_dict_loads_from_the_map_that_release_0_3_0_wrote(value):
+def test_dict_loads_from_the_plain_msgpack_map_that_release_0_3_0_wrote(value):
     (subject := Holder()).run("s.value = 'replaced'")
     assert restored(Holder, snapshot_of(subject).replace(*map(msgpack.packb, ("replaced", value)))).value == value
 
 
-def test_untracked_changes_get_one_warning(caplog):
+def test_mutation_that_bypasses_change_tracking_is_warned_about_only_once(caplog):
     (subject := Holder()).run("s.items = []")
     subject.run("list.append(s.items, [])")
     assert snapshot_of(subject) == snapshot_of(subject) and caplog.text.count("bypasses change tracking") == 1
 
 
-def test_collector_is_notified_when_the_state_grows_between_snapshots(monkeypatch):
+def test_garbage_collector_tuning_is_notified_when_the_state_grows_between_snapshots(monkeypatch):
     monkeypatch.setattr(running(atomic), "collector", watcher := Mock(LARGE=5))
     Holder().run("s.value = [[] for _ in range(9)]")
     watcher.note.assert_called_once()
@@ -538,7 +538,7 @@ def test_error_for_an_undeclared_attrs_key_names_the_class_and_does_not_suggest_
     assert "Own" in str(caught.value) and "copy.copy" not in str(caught.value)
 
 
-def test_atomically_tolerates_a_snapshot_capture_dropped_by_another_thread():
+def test_call_succeeds_if_another_thread_drops_a_snapshot_in_progress():
     tracked = attached(Holder()).state
     tracked.captures = [Mock(side_effect=[object(), None])]
     assert tracked.atomically(int) == 0

@@ -140,7 +140,7 @@ def test_hook_that_hangs_or_raises_blocks_neither_the_publisher_nor_other_plugin
     hangs.set()
 
 
-def test_closed_subscription_is_removed_and_transitions_are_no_longer_watched() -> None:
+def test_events_stops_watching_transitions_when_their_subscription_closes() -> None:
     events = Events("n1", Plugins())
     for _ in range(100):
         with events.subscribe(("transition_state",), None):
@@ -212,7 +212,7 @@ def test_iterating_thread_receives_all_events_and_ends_when_the_subscription_clo
     assert [each.details["number"] for each in seen] == list(range(50))
 
 
-def test_every_event_kind_has_a_hook() -> None:
+def test_every_event_kind_has_a_plugin_hook_of_the_same_name() -> None:
     from raftplug import hooks
 
     assert {f"raftplug_{kind}" for kind in KINDS} <= set(vars(hooks))

@@ -44,7 +44,7 @@ def alone(tmp_path, **more):
 @pytest.mark.parametrize(
     ("free", "total", "is_low"), [(GIB, 100 * GIB, True), (GIB, 5 * GIB, False), (50 * GIB, 1000 * GIB, False)]
 )
-def test_disk_nearly_full_needs_free_space_below_both_the_setting_and_ten_percent(
+def test_disk_nearly_full_is_reported_only_below_both_the_configured_free_space_and_ten_percent(
     tmp_path, monkeypatch, free, total, is_low
 ):
     sizes = [free, total]
@@ -126,7 +126,7 @@ def test_chain_expires_with_its_earliest_certificate_and_a_ca_bundle_with_its_la
 
 @pytest.mark.slow
 @pytest.mark.parametrize("user", ["raftplug_http", "raftplug_tcp"])
-def test_certificate_expiring_and_reload_failed_last_until_a_successful_reload(tmp_path, user):
+def test_certificate_problems_stay_in_the_status_until_a_renewed_certificate_is_reloaded(tmp_path, user):
     pytest.importorskip(user)
     file, [port] = tmp_path / "tls.pem", free_ports(1)
     expires = certificate(file, 2)
@@ -164,7 +164,7 @@ def test_service_that_cannot_bind_or_accept_is_reported_as_a_problem(tmp_path, m
 
 
 @pytest.mark.parametrize("transport", ["tcp", "memory", None])
-def test_remedies_suggest_neither_redis_on_other_transports_nor_replace_with_auto_join(transport):
+def test_problem_remedies_omit_advice_that_does_not_apply_to_the_transport_or_to_auto_join(transport):
     usual = [Problem(code, "") for code in CODES if not code.startswith("redis_")]
     remedies = [each.remedy for each in fitted(usual, {"transport": transport, "auto_join": True})]
     remedies = [each.partition("If its host is lost")[0] for each in remedies]  # Only the operator removes an id.
@@ -189,7 +189,7 @@ def test_remedy_for_an_unresponsive_node_depends_on_what_the_other_nodes_report(
 
 @pytest.mark.parametrize("voters", [[1, 2, 3], [1, 2]], ids=["quorum", "no quorum"])
 @pytest.mark.parametrize("auto_join", [False, True])
-def test_node_down_remedy_first_covers_a_partitioned_node(auto_join, voters):
+def test_node_down_remedy_suggests_checking_for_a_partition_before_restarting_the_node(auto_join, voters):
     row = {"voters": voters, "peers": [[2, 9, True]], "auto_join": auto_join}
     (problem,) = problems_in(merge_status("g", dict.fromkeys((1, 3), row), {2})["nodes"][1])
     assert problem.code == "node_down"

@@ -81,7 +81,7 @@ def test_a_failover_logs_nothing_on_the_surviving_nodes(core, lines, seed):
 
 
 @pytest.mark.slow
-def test_resting_nodes_log_nothing_until_they_lose_their_quorum(core, lines):
+def test_idle_nodes_log_an_outage_only_when_they_lose_their_quorum(core, lines):
     class Metered(MemoryCluster):
         is_metered = True
 
@@ -147,7 +147,7 @@ def test_warnings_about_groups_that_fail_one_after_another_are_three_seconds_apa
     assert named == [groups[:2], groups[2:5], groups[5:]]
 
 
-def test_the_warning_waits_longer_with_a_longer_election_timeout(core, lines):
+def test_outage_warning_comes_later_with_a_longer_election_timeout(core, lines):
     world = World(core, settings=Settings(election_timeout_ms=1000))
     world.elect()
     world.cut.add("n1")
@@ -157,7 +157,7 @@ def test_the_warning_waits_longer_with_a_longer_election_timeout(core, lines):
     assert seconds_in(lines()[0][1]) == 6
 
 
-def test_an_outage_with_all_voters_reachable_points_to_the_status(core, lines):
+def test_outage_warning_suggests_raftplug_status_if_all_voters_are_reachable(core, lines):
     world = World(core)
     world.stuck = {id: [] for id in IDS}  # No vote becomes durable.
     world.until(lambda: lines("n1"), 5000)
@@ -175,7 +175,7 @@ def test_a_stall_of_the_node_during_an_election_is_not_an_outage(core, lines):
 
 
 @pytest.mark.parametrize("count", [12, pytest.param(150, marks=pytest.mark.slow)])
-def test_many_groups_share_one_warning_and_one_recovery_line(core, lines, count):
+def test_outage_of_many_groups_logs_one_warning_and_one_recovery_line(core, lines, count):
     groups = [f"g{number:03}" for number in range(count)]
     world = World(core, groups=groups)
     world.run(5000)
@@ -210,7 +210,7 @@ def test_a_log_handler_that_raises_does_not_stop_the_node(core, lines):
     assert handler.calls == 2 * len(IDS)  # The warning, and the report that it has failed.
 
 
-def test_the_warning_does_not_hide_an_earlier_cause_from_the_benchmark(core, monkeypatch):
+def test_benchmark_keeps_an_earlier_warning_as_the_failure_cause_despite_a_no_leader_warning(core, monkeypatch):
     world, informed, uninformed = World(core), _Complaint(), _Complaint()
     informed.handle(logging.makeLogRecord({"msg": "Redis is full", "levelno": logging.WARNING}))
     monkeypatch.setattr(logging.getLogger("raftplug"), "handlers", [informed, uninformed])
@@ -235,7 +235,7 @@ def test_an_embedded_node_logs_a_lost_quorum(deployment, lines):
 
 
 @pytest.mark.slow
-def test_a_rolling_restart_that_adds_a_group_and_a_shutdown_log_no_outage(deployment, lines):
+def test_rolling_restart_that_adds_a_group_logs_no_outage(deployment, lines):
     for id in IDS:
         deployment.stop(id)
         deployment.sleep(5)

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 from raftplug.node.monitoring.refused_keys import RefusedKeys
 
 
-def test_refused_keys_notifies_peers_in_an_order_independent_of_the_input_order():
+def test_peers_are_notified_of_a_refused_cluster_key_in_a_deterministic_order():
     told = []
     refusals = SimpleNamespace(refuses_key=lambda now: True)
     keys = RefusedKeys(refusals, lambda id, note: told.append(id), timeout_us=500_000)

@@ -65,7 +65,7 @@ def test_node_and_client_requests_are_counted_once_on_the_node_that_receives_the
         }
 
 
-def test_counted_as_sets_the_weight_of_a_request_and_probes_are_not_counted():
+def test_counted_as_sets_how_many_times_a_request_is_counted_in_the_metrics():
     with VirtualCluster(Picky) as cluster:
         for node in roles(cluster)[:2]:
             node.read(nothing)
@@ -109,13 +109,13 @@ def test_requests_without_a_quorum_are_counted_by_error_kind():
 def all_origins_and_errors():
     logging.disable()  # Hide the state machine's exceptions.
     test_node_and_client_requests_are_counted_once_on_the_node_that_receives_them()
-    test_counted_as_sets_the_weight_of_a_request_and_probes_are_not_counted()
+    test_counted_as_sets_how_many_times_a_request_is_counted_in_the_metrics()
     test_requests_without_a_quorum_are_counted_by_error_kind()
 
 
 @pytest.mark.slow
 @pytest.mark.process
-def test_both_cores_count_requests_and_errors_identically(core):
+def test_request_and_error_counts_are_correct_with_both_the_compiled_and_the_interpreted_core(core):
     story(core, all_origins_and_errors)
 
 

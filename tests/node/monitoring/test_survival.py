@@ -105,7 +105,7 @@ def test_voter_with_a_full_or_stuck_disk_is_not_counted_as_up(tmp_path, monkeypa
 
 
 @pytest.mark.slow
-def test_node_that_refuses_its_peers_key_is_reported_through_those_peers(tmp_path):
+def test_node_that_missed_a_key_rotation_is_shown_with_frames_refused_in_the_cluster_status(tmp_path):
     with Deployment(tmp_path, key=OLD) as cluster, Client(cluster.url, "a", key=f"{OLD},{NEW}") as before:
         leader, follower = settle(cluster.start(), before)
         for keys in (f"{OLD},{NEW}", f"{NEW},{OLD}"):
@@ -159,14 +159,14 @@ def answers():
         ("n3", {"key_refused_by": ["n2"]}),
     ],
 )
-def test_merge_status_derives_survives_from_node_statuses_under_an_older_leader(id, fields):
+def test_merge_status_lowers_the_number_of_tolerated_failures_when_a_voter_is_impaired(id, fields):
     rows = answers()
     assert merge_status("g", rows, set())["survives"] == 1
     rows[id].update(fields)
     assert merge_status("g", rows, set())["survives"] == 0
 
 
-def test_has_quorum_counts_voters_with_full_disks_although_the_headline_does_not():
+def test_has_quorum_is_true_although_most_voters_have_full_disks():
     """`members recover` refuses while the old cluster runs: it resumes as soon as there is space."""
     rows = answers()
     for id in ("n2", "n3"):

@@ -71,7 +71,7 @@ def test_peer_is_not_declared_dead_while_another_node_can_reach_it(core):
     assert world.states(first, second)[-1] == "dead"
 
 
-def test_an_isolated_node_declares_nobody_dead_and_counts_its_failed_proposals(core):
+def test_an_isolated_node_marks_a_peer_as_suspect_but_not_as_dead(core):
     world = Links(core)
     leader, first, second = world.settled()
     world.cut |= {leader, first}
@@ -112,7 +112,7 @@ def test_successor_is_elected_in_one_term_as_soon_as_the_leader_is_missed(
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("order", [1, -1])
-def test_up_to_date_follower_is_elected_soon_after_a_lagging_one_gets_report_gone(core, order):
+def test_up_to_date_follower_is_elected_quickly_when_a_lagging_one_learns_that_the_leader_is_gone(core, order):
     world = Links(core)
     leader, *others = world.settled()
     ahead, behind = others[::order]
@@ -142,7 +142,7 @@ def test_voters_that_miss_the_leader_at_different_times_do_not_split_the_vote(co
         assert world.raft(early).term == term + 1
 
 
-def test_invalid_rounds_notes_do_not_delay_an_election(core):
+def test_invalid_election_schedule_messages_do_not_delay_an_election(core):
     world = Links(core)
     leader, *others = world.settled()
     for id in others:
@@ -153,7 +153,7 @@ def test_invalid_rounds_notes_do_not_delay_an_election(core):
 
 
 @pytest.mark.slow_cases
-def test_false_report_gone_on_one_follower_does_not_depose_the_leader(core):
+def test_falsely_telling_one_follower_that_the_leader_is_gone_does_not_depose_the_leader(core):
     world = Links(core)
     leader, first, _ = world.settled()
     term = world.raft(leader).term
@@ -167,7 +167,7 @@ def test_false_report_gone_on_one_follower_does_not_depose_the_leader(core):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("quiesce_after_ms", [0, 200])
-def test_report_gone_does_not_shorten_the_election_timeout_with_leases(core, quiesce_after_ms):
+def test_reporting_the_leader_as_gone_does_not_shorten_the_election_timeout_with_leases(core, quiesce_after_ms):
     world = Links(core, settings=Settings(lease_ms=400, quiesce_after_ms=quiesce_after_ms))
     leader, *others = world.settled()
     world.kill(leader)
@@ -180,7 +180,7 @@ def test_report_gone_does_not_shorten_the_election_timeout_with_leases(core, qui
     assert [(world.raft(id).role, world.raft(id).contact, world.raft(id).deadline()) for id in others] == before
 
 
-def test_with_leases_a_successor_waits_a_timeout_after_the_groups_last_contact(core):
+def test_with_leases_followers_campaign_only_a_full_timeout_after_the_last_leader_contact(core):
     world = Links(core, settings=Settings(lease_ms=400))
     leader, *others = world.settled()
     world.kill(leader)
@@ -233,7 +233,7 @@ def test_status_lag_counts_entries_that_a_follower_has_not_received(core):
 
 
 @pytest.mark.slow
-def test_invalid_notes_do_not_disturb_the_leader_or_writes(core):
+def test_malformed_control_messages_neither_depose_the_leader_nor_block_writes(core):
     world, chance = Links(core), random.Random(1)
     leader, first, second = world.settled()
     client, nonce = world.client(), world.driver(leader).nonce

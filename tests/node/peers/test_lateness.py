@@ -90,7 +90,7 @@ def test_busy_client_soon_reaches_a_new_leader_that_had_restarted_as_a_follower(
     world.until(world.ask(client, ADD).done, 70)
 
 
-def test_report_gone_on_one_follower_is_enough_for_a_fast_election(core):
+def test_telling_one_follower_that_the_leader_is_gone_is_enough_for_a_fast_election(core):
     world = Checked(core)
     world.kill()
     world.nodes[world.others[0]].report_gone(world.first)
@@ -113,7 +113,7 @@ def test_check_peer_is_not_called_for_an_idle_or_responsive_leader(core, quiesce
     assert not world.checks
 
 
-def test_flood_of_late_notes_causes_few_check_peer_calls_and_no_election(core):
+def test_flood_of_slow_leader_complaints_causes_few_liveness_checks_and_no_election(core):
     world = Checked(core)
     term = world.raft(world.first).term
     for _ in range(200):

@@ -78,7 +78,7 @@ def test_witness_returns_to_idle_heartbeats_after_it_alone_was_woken(core):
 
 
 @pytest.mark.slow
-def test_heartbeats_keep_their_full_rate_if_a_node_is_unmetered_or_has_another_timeout(core):
+def test_idle_heartbeats_do_not_slow_down_if_one_node_has_another_transport_type_or_timeout(core):
     world = Resting(core)
     *_, other = world.settled()
     for options in (
@@ -92,7 +92,7 @@ def test_heartbeats_keep_their_full_rate_if_a_node_is_unmetered_or_has_another_t
 
 @pytest.mark.slow
 @pytest.mark.parametrize("asker", ["client", "follower", "reader", "nobody"])
-def test_silent_leader_is_detected_in_time_after_random_requests_and_outages(core, asker):
+def test_followers_of_an_idle_cluster_detect_a_partitioned_leader_within_a_bounded_time(core, asker):
     for seed in range(SEEDS):
         chance = random.Random(f"{asker}{seed}")
         world = Resting(core, seed, Settings(lease_ms=chance.choice((0, 0, 300))))
@@ -239,7 +239,7 @@ def test_distant_timer_keeps_the_idle_heartbeat_rate(core):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("silent", ["leader", "followers"])
-def test_read_detects_silent_nodes_in_time_at_any_delay_after_an_earlier_read(core, silent):
+def test_read_on_an_idle_cluster_detects_unreachable_peers_within_one_election_timeout(core, silent):
     for pause in range(5, 450, 55):
         world = Resting(core, pause)
         leader, *others = world.settled()
@@ -255,7 +255,7 @@ def test_read_detects_silent_nodes_in_time_at_any_delay_after_an_earlier_read(co
 
 @pytest.mark.slow
 @pytest.mark.parametrize("late", [0, 1])
-def test_a_group_quiesces_although_its_followers_agree_in_different_rounds(core, late):
+def test_a_group_quiesces_even_if_one_followers_agreement_to_quiesce_is_delayed(core, late):
     world = Resting(core)
     leader, *others = world.settled()
     world.result(world.read(leader))

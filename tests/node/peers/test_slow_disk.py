@@ -99,7 +99,7 @@ def test_leader_reports_its_slow_disk_and_transfers_leadership_without_failing_a
 
 @pytest.mark.slow
 @pytest.mark.parametrize("others_ms", [150, 300])
-def test_leader_with_a_much_slower_disk_transfers_leadership_even_to_a_slow_disk(core, others_ms, caplog):
+def test_leader_with_a_very_slow_disk_transfers_leadership_to_a_node_with_a_less_slow_disk(core, others_ms, caplog):
     world = Disks(core)
     world.slow_down([world.old], 1500)
     world.slow_down(world.others, others_ms)
@@ -137,7 +137,7 @@ def test_idle_cluster_detects_a_slow_disk_and_its_recovery_and_then_stops_probin
     [(0, 1500, 0), (1500, 1500, 0), (1500, 1500, 1500), (600, 300, 300)],
     ids=["follower", "two", "all", "a little slower"],
 )
-def test_slow_disks_are_reported_and_cost_no_election_unless_a_quorum_is_clearly_faster(core, sync_ms):
+def test_slow_disks_cause_no_election_unless_a_quorum_is_clearly_faster_than_the_leader(core, sync_ms):
     world = Disks(core)
     disks = dict(zip([world.old, *world.others], sync_ms, strict=True))
     for id, milliseconds in disks.items():
@@ -197,7 +197,7 @@ def test_pauses_of_a_busy_host_are_not_reported_as_a_slow_disk(core):
 
 
 @pytest.mark.slow
-def test_peers_that_report_no_disk_speed_do_not_count_as_fast(core):
+def test_leader_with_a_slow_disk_keeps_leading_if_a_peers_disk_speed_is_unknown(core):
     world = Disks(core)
     node = world.nodes[world.others[0]]
     node.releases.on_note = lambda source, note: "disk_speed" in note[0] or node.take_note(source, note)

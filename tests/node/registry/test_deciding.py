@@ -79,7 +79,7 @@ def test_new_group_is_bootstrapped_once_across_a_partition(both, moved, kept, ne
 
 
 @pytest.mark.slow
-def test_group_is_bootstrapped_on_nodes_outside_the_decider_and_listed_by_all_groups(six):
+def test_new_group_can_be_bootstrapped_on_nodes_that_do_not_run_the_group_that_authorizes_it(six):
     restart(six, NEW, "0b")
     assert has_one_log(six, "0", NEW) and six.voters("0") == list(NEW)
     six.client("b").add_group("d")
@@ -91,7 +91,7 @@ def test_group_is_bootstrapped_on_nodes_outside_the_decider_and_listed_by_all_gr
 
 
 @pytest.mark.slow
-def test_removed_decider_passes_its_role_on_and_does_not_regain_it_when_added_again(six):
+def test_right_to_authorize_new_groups_moves_permanently_when_the_group_that_has_it_is_removed(six):
     six.client("b").remove_group("a", force=True)
     six.until(lambda: all(six.nodes[id].join(0) for id in IDS))
     restart(six, NEW, "bc")
@@ -104,7 +104,7 @@ def test_removed_decider_passes_its_role_on_and_does_not_regain_it_when_added_ag
 
 
 @pytest.mark.slow
-def test_lost_decider_is_replaced_only_after_a_second_forced_remove_group(six):
+def test_new_group_bootstraps_only_after_its_lost_authorizing_group_is_force_removed_twice(six):
     for id in IDS:
         six.kill(id)
     restart(six, NEW, "bc")
@@ -117,7 +117,7 @@ def test_lost_decider_is_replaced_only_after_a_second_forced_remove_group(six):
 
 
 @pytest.mark.slow
-def test_decider_dropped_from_the_configuration_bootstraps_no_group_when_it_returns(both):
+def test_group_that_returns_after_being_unconfigured_no_longer_authorizes_new_groups(both):
     restart(both, IDS, "b")
     both.sleep(2)
     move(both, "b")
@@ -190,7 +190,7 @@ def test_node_whose_only_group_was_removed_joins_a_new_group(six):
 
 
 @pytest.mark.slow
-def test_membership_in_a_removed_group_does_not_admit_a_removed_node_to_a_new_group(both):
+def test_removed_node_is_no_voter_of_a_new_group_although_a_removed_group_still_lists_it(both):
     both.client().remove_group("b", force=True)
     both.stop("n3")
     both.client().change_members("remove", "n3")
@@ -199,7 +199,7 @@ def test_membership_in_a_removed_group_does_not_admit_a_removed_node_to_a_new_gr
     assert both.voters("c") == ["n1", "n2"]
 
 
-def test_waiting_group_names_the_nodes_that_need_an_upgrade(both, monkeypatch):
+def test_status_of_a_group_waiting_to_bootstrap_names_the_nodes_that_need_an_upgrade(both, monkeypatch):
     plain = Profile.plain  # Release 0.3.0 sends seven fields.
     monkeypatch.setattr(Profile, "plain", lambda self: plain(self)[: None if "c" in self.machines else 7])
     monkeypatch.setattr("raftplug.node.registry.list_writer.choose_initial_members", lambda *_: None)

@@ -35,7 +35,7 @@ def announced(deployment):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("auto_join", [False, True])
-def test_new_group_stays_unannounced_until_a_majority_configures_it_and_it_bootstraps(three, auto_join):
+def test_new_group_bootstraps_only_once_a_majority_of_nodes_configures_it(three, auto_join):
     three.restart("n1", groups=BOTH, auto_join=auto_join)
     three.sleep(5)
     assert three.nodes["n1"].status("b")["waiting"] and three.codes("n1", "b") == {"group_waiting"}
@@ -85,7 +85,7 @@ def test_new_group_waits_until_a_majority_agrees_on_its_state_machine(three):
 @pytest.mark.slow
 @pytest.mark.parametrize("left", ["a", "b"])
 @pytest.mark.parametrize("replaced", [2, 3])
-def test_group_omitted_while_volumes_were_replaced_is_not_bootstrapped_again(both, left, replaced):
+def test_temporarily_unconfigured_group_is_not_bootstrapped_again_after_disks_are_replaced(both, left, replaced):
     (kept,) = set(BOTH) - {left}
     both.roll(groups={kept: Ledger})
     assert both.states(kept)[left] == "not started"
@@ -103,7 +103,7 @@ def test_group_omitted_while_volumes_were_replaced_is_not_bootstrapped_again(bot
 
 
 @pytest.mark.slow
-def test_later_added_group_omitted_while_volumes_were_replaced_is_not_bootstrapped_again(three):
+def test_group_added_to_a_running_cluster_is_not_bootstrapped_again_after_disks_are_replaced(three):
     three.roll(groups=BOTH)
     three.client("b").propose(2)
     three.roll(groups={"a": Ledger})
@@ -117,14 +117,14 @@ def test_later_added_group_omitted_while_volumes_were_replaced_is_not_bootstrapp
 
 
 @pytest.mark.slow
-def test_recover_does_not_bootstrap_a_group_that_was_still_waiting(three):
+def test_recover_skips_a_group_that_was_configured_but_never_bootstrapped(three):
     three.restart("n1", groups=BOTH)
     three.stop()
     assert [each["group"] for each in recover(three.root / "n1", "n1")] == ["a"]
 
 
 @pytest.mark.slow
-def test_new_group_needs_add_group_without_bootstrap(three):
+def test_node_with_bootstrap_off_refuses_a_new_group_until_add_group_is_called(three):
     three.roll(bootstrap=False, auto_join=False)
     with pytest.raises(InvalidArgument, match="raftplug groups add b"):
         three.restart("n1", groups=BOTH)
@@ -144,7 +144,7 @@ def test_auto_join_alone_bootstraps_no_new_group(three):
 
 
 @pytest.mark.slow
-def test_remove_group_needs_force_for_a_group_in_use_and_add_group_restores_its_data(both):
+def test_force_removed_group_gets_its_data_back_when_it_is_added_again(both):
     with pytest.raises(InvalidArgument, match="configured on n1, n2, n3"):
         both.client().remove_group("b")
     both.client().remove_group("b", force=True)
@@ -196,7 +196,7 @@ def test_removed_group_causes_no_not_started_warning(both, caplog):
 
 
 @pytest.mark.slow
-def test_restored_cluster_accepts_new_groups_but_requires_its_first_group(both, tmp_path):
+def test_restored_node_refuses_to_start_without_the_first_group_of_its_backup(both, tmp_path):
     with Archive(tmp_path / "backup", 2) as archive:
         for group in BOTH:
             both.client(group).backup(archive)

@@ -103,7 +103,7 @@ def test_group_is_bootstrapped_only_from_a_group_list_known_to_be_committed(raft
         (GroupEntry(0, True, b"junk"), ACTIVE, ""),
     ],
 )
-def test_node_adopts_initial_members_only_if_they_are_undisputed_and_include_it(one, other, voters):
+def test_node_adopts_a_new_groups_initial_members_only_if_they_include_it_and_no_record_conflicts(one, other, voters):
     assert Node(a=listing(x=one), b=listing(x=other), x=members("")).of("x").voters == (*voters,)
 
 
@@ -113,7 +113,7 @@ def test_initial_members_do_not_overwrite_a_later_configuration():
     assert node.tick(True) and node.of("x").voters == ("4", "5")
 
 
-def test_tick_visits_the_groups_that_hold_the_list_only_after_a_change():
+def test_tick_wakes_the_groups_that_store_the_group_list_only_after_a_change():
     node = Node(a=listing(), b=members())
     node.report()
     node.list.notice(node.drivers["b"])
@@ -124,7 +124,7 @@ def test_tick_visits_the_groups_that_hold_the_list_only_after_a_change():
     assert node.report() and node.tick() == "ab" and not node.list.is_unreported
 
 
-def test_the_first_four_running_groups_with_entries_hold_the_list_and_former_holders_keep_it():
+def test_group_list_is_stored_by_the_first_four_running_groups_and_by_any_that_already_had_it():
     node = Node(a=listing(), b=members(""), **dict.fromkeys("cdef", members()), g=listing(), x=members(""))
     assert node.tick(True) == "acdeg" and not node.logs("f").groups and node.logs("e").groups
     node.list.learn(Description(decider=B))
@@ -137,16 +137,16 @@ def test_the_first_four_running_groups_with_entries_hold_the_list_and_former_hol
 
 
 @cases(("empty", "unstarted", "stored"), [("ab", {}, "ab"), ("b", {}, "a"), ("ab", {"u": members()}, "u")])
-def test_empty_groups_are_reported_as_stored_only_in_a_new_cluster(empty, unstarted, stored):
+def test_node_reports_groups_with_empty_logs_as_existing_only_in_a_new_cluster(empty, unstarted, stored):
     report = Node(None, unstarted, empty, a=members(), b=members(), x=members("")).report()
     assert (report.stored, report.waiting) == ({*stored}, {"x"})
 
 
-def test_only_a_new_node_announces_waiting_groups():
+def test_node_advertises_an_unbootstrapped_group_only_if_it_has_no_bootstrapped_group():
     assert not Node(x=members("")).list.unannounced() and Node(a=members(), x=members("")).list.unannounced() == {"x"}
 
 
-def test_report_omits_joint_configurations_and_entries_implied_by_stored_groups():
+def test_nodes_group_report_to_its_peers_omits_joint_configurations_and_redundant_entries():
     held = listing(b=GroupEntry(2, True), c=founded_by("1"), x=ALLOWED)
     unstarted = {"u": members(v=ACTIVE, w=ALLOWED)}
     report = Node(None, unstarted, a=held, b=listing(outgoing="4"), c=members()).report()
@@ -166,7 +166,7 @@ def test_report_omits_joint_configurations_and_entries_implied_by_stored_groups(
         (listing(B), B, running(), {"u": members(a=GroupEntry(2, True))}, False),
     ],
 )
-def test_removed_decider_is_stopped_only_after_its_successor_knows_and_unless_re_added(
+def test_removed_group_that_authorizes_new_groups_keeps_running_until_another_takes_over(
     own, decider, nodes, unstarted, is_stopped
 ):
     assert ("a" not in Node(nodes, unstarted, a=own, b=listing(decider, a=REMOVED)).drivers) == is_stopped
@@ -188,7 +188,7 @@ def test_removed_decider_is_stopped_only_after_its_successor_knows_and_unless_re
         (members(), False, Decider(2, "a"), NONE),
     ],
 )
-def test_a_first_decider_is_named_only_if_the_cluster_can_have_no_other(own, joined, on_disk, decider):
+def test_group_appoints_itself_to_authorize_new_groups_only_if_no_other_can_have_that_role(own, joined, on_disk, decider):
     logged = Node(running(groups="b", newest=NONE), {"u": listing(on_disk)}, raft={"joined": joined}, b=own).logs("b")
     assert logged.decider == decider and bool(logged.groups) == bool(decider.epoch)
 
@@ -211,7 +211,7 @@ def without(ids, group, **fields):
         ({"a": REMOVED}, running(holders={"b": b"junk"}), A),
     ],
 )
-def test_removed_or_unconfigured_decider_passes_its_role_to_a_running_group(entries, nodes, decider):
+def test_role_of_authorizing_new_groups_passes_from_a_removed_or_unconfigured_group_to_another(entries, nodes, decider):
     logged = Node(nodes, a=listing(**entries)).logs()
     assert logged.decider == decider and logged.groups["a"].removals == 0
 
@@ -233,7 +233,7 @@ def test_removed_or_unconfigured_decider_passes_its_role_to_a_running_group(entr
         ("b", A, B, running(groups="b", newest=B) | running("3", "b"), A),
     ],
 )
-def test_stopped_decider_loses_its_role_only_if_all_its_voters_confirm_the_claim(holder, own, on_disk, nodes, decider):
+def test_stopped_group_loses_the_role_of_authorizing_new_groups_only_if_all_its_voters_agree(holder, own, on_disk, nodes, decider):
     unstarted = {"u": listing(on_disk), "v": listing(voters="1")}
     assert Node(nodes, unstarted, **{holder: listing(own)}).logs(holder).decider == decider
 
@@ -247,7 +247,7 @@ def test_stopped_decider_loses_its_role_only_if_all_its_voters_confirm_the_claim
         (running("1") | running("2", voters=""), False),
     ],
 )
-def test_can_decide_needs_a_majority_of_voters_that_run_the_group_and_have_its_log(nodes, can):
+def test_group_can_authorize_new_groups_only_if_a_majority_of_its_voters_runs_it_with_its_log(nodes, can):
     assert deciding.can_decide(A, nodes) == can
 
 
@@ -276,7 +276,7 @@ WANTING = running(groups="a", waiting="x")
         (listing(reported=""), running("12", "a", "x"), ""),
     ],
 )
-def test_only_a_confirmed_decider_bootstraps_a_group_and_only_if_no_node_may_store_it(held, nodes, voters):
+def test_new_group_gets_initial_voters_only_if_it_is_authorized_and_cannot_already_exist(held, nodes, voters):
     assert Node(nodes, a=held).founders().voters == (*voters,)
 
 
@@ -290,7 +290,7 @@ def test_only_a_confirmed_decider_bootstraps_a_group_and_only_if_no_node_may_sto
         (ALLOWED, {}, "a", "45"),
     ],
 )
-def test_a_new_group_bars_only_nodes_that_are_known_to_have_left_all_groups(b, started, stored, retired):
+def test_new_group_lists_a_node_as_removed_only_if_it_is_known_to_have_left_all_groups(b, started, stored, retired):
     node = Node(running(groups=stored, waiting="x"), a=listing(b=b, departed="45"), **started)
     assert {*node.founders().departed} == {*retired}
 
@@ -312,7 +312,7 @@ def test_group_list_takes_the_machine_name_from_the_groups_own_log():
     assert {name: each.machine for name, each in groups.items()} == {"a": "old", "b": "new"}
 
 
-def test_service_addresses_are_logged_as_members_reported_them():
+def test_group_log_stores_the_service_addresses_that_each_member_reported():
     node = Node(running("1", services=["url"]), a=listing(reported="12"))
     logged = node.logs()
     assert logged.services == {"1": ["url"], "2": []}
@@ -338,14 +338,14 @@ def test_service_addresses_are_logged_as_members_reported_them():
         ("c", REMOVED, True, True, "b", A),
     ],
 )
-def test_only_a_second_forced_removal_deposes_a_decider_that_is_down(name, entry, remove, force, runs, decider):
+def test_unavailable_group_loses_the_role_of_authorizing_new_groups_on_its_second_forced_removal(name, entry, remove, force, runs, decider):
     held = listing(**{name: entry}, reported="")
     changed = Node(running(groups=runs), b=held).list.change("b", held, name, remove, force)
     assert (changed.decider, changed.groups[name].is_removed) == (decider, remove)
     assert (changed == description_of(held)) == (decider == A and entry.is_removed == remove)
 
 
-def test_others_reports_the_state_of_groups_that_do_not_run_on_this_node():
+def test_group_list_reports_the_state_of_groups_that_do_not_run_on_this_node():
     node = Node(running("12", waiting="x"), {"c": members(), "d": members()}, a=listing(c=ACTIVE, d=REMOVED))
     states = {name: state for name, (_, state) in node.list.others().items()}
     assert states == {"b": "unknown", "c": "not started", "d": "removed", "x": "waiting"}
@@ -373,6 +373,6 @@ def test_others_reports_the_state_of_groups_that_do_not_run_on_this_node():
         (listing(B, b=REMOVED), WANTING, "remove b` with force=True"),
     ],
 )
-def test_obstacle_explains_why_a_group_is_waiting(held, nodes, text):
+def test_group_list_explains_why_a_new_group_cannot_bootstrap_yet(held, nodes, text):
     groups = Node(nodes, {"u": members()}, a=held, x=members("")).list
     assert str(groups.obstacle("x")).endswith(str(text)) and groups.obstacle("y") is None

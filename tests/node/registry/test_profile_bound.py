@@ -4,7 +4,7 @@ from raftplug.node.registry import profiles
 from raftplug.node.registry.profiles import Profile, Profiles
 
 
-def test_full_profile_table_evicts_the_node_that_has_been_gone_longest(monkeypatch):
+def test_full_table_of_peer_metadata_evicts_the_node_that_has_been_gone_longest(monkeypatch):
     monkeypatch.setattr(profiles, "_MAX_NODES", 4)
     profile = Profile("cluster", False, [], {}, (), ())
     known = Profiles("own", lambda id: 1, lambda id, note: None)

@@ -76,7 +76,7 @@ def test_original_sole_voter_rejoins_the_grown_cluster_after_losing_its_volume(s
     assert start("n1", auto_join=True).read(None, timeout=60) == 1
 
 
-def test_discovery_record_of_a_silent_peer_of_a_restored_cluster_prevents_bootstrap(start, url, monkeypatch):
+def test_bootstrap_is_refused_if_a_silent_peers_discovery_record_shows_an_existing_cluster(start, url, monkeypatch):
     monkeypatch.setattr("raftplug.identity.observer.LATE_US", 0)
     record = {"id": "n3", "cluster": "1" * 32, "founded": "2" * 32, "groups": ["b"]}
     with contextlib.closing(open_memory(url, own_id="n3", cluster=bytes(16))) as silent:

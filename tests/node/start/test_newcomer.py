@@ -111,7 +111,7 @@ def applicant(core):
     return Newcomer(core, automatic=True, joined=True, id=CLUSTER)
 
 
-def test_ending_a_probe_resets_the_measured_silence():
+def test_ending_a_liveness_probe_resets_how_long_the_member_counts_as_silent():
     claims = Probes(100)
     claims.observe("a", 0)
     claims.end("a")
@@ -121,7 +121,7 @@ def test_ending_a_probe_resets_the_measured_silence():
 # -- founding ----------------------------------------------------------------------------------------------------------
 
 
-def test_new_node_that_sees_a_cluster_drops_only_votes_that_could_elect_an_empty_log(core):
+def test_new_node_that_sees_an_existing_cluster_does_not_help_elect_a_leader_with_an_empty_log(core):
     node = Newcomer(core)
     passes, electing = node.driver.passes, (PRE_VOTE, VOTE, PRE_VOTE_RESPONSE)
     assert all(map(passes, electing)) and not node.problem()
@@ -132,7 +132,7 @@ def test_new_node_that_sees_a_cluster_drops_only_votes_that_could_elect_an_empty
 
 
 @pytest.mark.parametrize("end", ["cluster id", "entry", "joined"])
-def test_message_filter_is_removed_once_the_node_can_no_longer_bootstrap(core, end):
+def test_new_node_stops_dropping_vote_requests_once_it_can_no_longer_bootstrap(core, end):
     node = Newcomer(core)
     node.founders = ["c"]
     node.tick()
@@ -150,14 +150,14 @@ def test_node_does_not_ask_to_join_a_removed_group(applicant):
     assert applicant.driver.answers and not removed.answers
 
 
-def test_member_has_no_message_filter_and_reads_no_discovery_records_on_a_tick(core):
+def test_established_member_neither_filters_messages_nor_polls_discovery_records(core):
     node = Newcomer(core, automatic=True, id=CLUSTER)
     assert node.driver.admits is None
     node.records = None
     node.tick()
 
 
-def test_only_the_record_of_another_bootstrapped_node_of_this_cluster_prevents_bootstrap(core):
+def test_discovery_record_prevents_bootstrap_only_if_it_is_from_another_bootstrapped_peer(core):
     node = Newcomer(core)
     node.record("a")
     node.record("b", founded=b"")
@@ -178,7 +178,7 @@ def test_bootstrap_waits_for_all_initial_members_only_with_auto_join(core, autom
     assert node.driver.passes(VOTE)
 
 
-def test_auto_join_greets_discovered_nodes_until_it_knows_the_cluster_id(core):
+def test_auto_join_node_contacts_discovered_nodes_until_it_knows_the_cluster_id(core):
     node = Newcomer(core, automatic=True, joined=True)
     node.record("b")
     node.tick()
@@ -188,7 +188,7 @@ def test_auto_join_greets_discovered_nodes_until_it_knows_the_cluster_id(core):
 
 
 @pytest.mark.parametrize("by", ["tick", "item"])
-def test_auto_join_abandons_bootstrap_once_and_only_after_persisting_that(core, by):
+def test_auto_join_node_switches_from_bootstrapping_to_joining_only_after_persisting_the_switch(core, by):
     node = Newcomer(core, automatic=True)
     step = node.tick if by == "tick" else lambda: node.driver.passes(APPEND)
     node.founders, node.is_full = ["b"], True
@@ -215,7 +215,7 @@ def test_node_does_not_ask_to_join_a_group_that_already_lists_its_directory(core
     assert not node.driver.answers and node.drivers["h"].answers
 
 
-def test_joining_node_accepts_only_requests_and_replies_until_it_is_admitted(applicant):
+def test_joining_node_drops_raft_appends_until_it_is_admitted(applicant):
     for answer in ([JoinState.WAITING, "not yet"], [JoinState.ADMITTED, ""]):
         assert [applicant.driver.passes(kind) for kind in (APPEND, REQUEST, REPLY)] == [False, True, True]
         applicant.answer(answer)
@@ -224,7 +224,7 @@ def test_joining_node_accepts_only_requests_and_replies_until_it_is_admitted(app
     assert applicant.driver.admits is None
 
 
-def test_node_that_abandoned_bootstrap_removes_its_message_filter_when_admitted(core):
+def test_node_that_joins_instead_of_bootstrapping_stops_filtering_messages_once_admitted(core):
     node = Newcomer(core, automatic=True)
     node.founders = ["b"]
     node.answer([JoinState.ADMITTED, ""])
@@ -232,7 +232,7 @@ def test_node_that_abandoned_bootstrap_removes_its_message_filter_when_admitted(
     assert node.driver.admits is None
 
 
-def test_node_asks_to_join_after_first_contact_and_prefers_the_groups_discovered_nodes(core):
+def test_node_prefers_to_send_its_join_request_to_nodes_that_advertise_the_group(core):
     node = Newcomer(core, automatic=True, joined=True)
     node.record("b", groups=["g"])
     node.tick()
@@ -255,7 +255,7 @@ def test_join_requests_are_sent_one_at_a_time_and_at_most_twice_per_timeout(appl
 
 
 @pytest.mark.parametrize(("error", "text"), [(InvalidArgument("why"), "refuses: why"), (Unavailable("x"), "no leader")])
-def test_join_problem_distinguishes_a_refusal_from_a_missing_leader(applicant, error, text):
+def test_joining_node_reports_whether_it_was_refused_or_found_no_leader(applicant, error, text):
     applicant.answer(error)
     assert text in applicant.problem()
 

@@ -70,7 +70,7 @@ def test_recover_finds_the_quorum_even_if_another_cluster_name_is_configured(tmp
         assert told.returncode == 2 and "(n2, n3 answered)" in told.stderr
 
 
-def test_recover_refuses_a_second_survivor_while_the_first_runs(site):
+def test_recover_is_refused_on_a_second_node_while_the_first_recovered_node_runs(site):
     site.kill("n2")
     site.kill("n3")
     assert recover(site, "--redis", site.url).returncode == 0

@@ -45,7 +45,7 @@ def rejoin(world, id):
 
 @pytest.mark.parametrize("has_job_first", [True, False], ids=["after the first job", "before the first job"])
 @pytest.mark.parametrize("replacing_writes", [0, 1, 40], ids=lambda count: f"{count} writes replace 30")
-def test_truncation_causes_the_sigterm_warning_only_if_a_write_follows(core, caplog, has_job_first, replacing_writes):
+def test_log_truncation_alone_causes_no_missing_sigterm_handler_warning(core, caplog, has_job_first, replacing_writes):
     world = World(core)
     former = depose_with_uncommitted_writes(world, 30)
     for _ in range(replacing_writes):
@@ -72,7 +72,7 @@ def test_truncation_causes_the_sigterm_warning_only_if_a_write_follows(core, cap
 
 
 @pytest.mark.parametrize("uncommitted", [0, 30], ids=["the log was shorter", "the log was longer"])
-def test_sigterm_warning_follows_the_first_write_after_an_installed_snapshot(core, caplog, uncommitted):
+def test_missing_sigterm_handler_is_reported_only_at_the_first_write_after_a_snapshot_install(core, caplog, uncommitted):
     world = World(core, settings=replace(Settings(), keep_entries=0))
     former = depose_with_uncommitted_writes(world, uncommitted)
     restart_unhandled(world, former)
@@ -91,7 +91,7 @@ def test_sigterm_warning_follows_the_first_write_after_an_installed_snapshot(cor
     assert warnings(caplog) == 1
 
 
-def test_writes_that_a_follower_missed_while_it_was_down_cause_no_sigterm_warning(core, caplog):
+def test_catching_up_after_a_restart_causes_no_missing_sigterm_handler_warning(core, caplog):
     world = World(core)
     leader = world.elect()
     follower = next(id for id in IDS if id != leader)
@@ -104,7 +104,7 @@ def test_writes_that_a_follower_missed_while_it_was_down_cause_no_sigterm_warnin
     assert warnings(caplog) == 0
 
 
-def test_state_machine_in_its_own_thread_gets_the_sigterm_warning(core, caplog):
+def test_missing_sigterm_handler_is_reported_for_a_state_machine_in_its_own_thread(core, caplog):
     world = World(core, machine=Threaded)
     restart_unhandled(world, "n1", own_thread=lambda group: run_here)
     leader = world.elect()
@@ -114,7 +114,7 @@ def test_state_machine_in_its_own_thread_gets_the_sigterm_warning(core, caplog):
     assert warnings(caplog) == 1
 
 
-def test_write_to_any_group_causes_one_sigterm_warning(core, caplog):
+def test_writes_to_any_group_cause_one_missing_sigterm_handler_warning(core, caplog):
     world = World(core, groups=("a", "b", "c"))
     restart_unhandled(world, "n1")
     world.elect()

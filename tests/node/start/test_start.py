@@ -74,7 +74,7 @@ def test_new_directory_or_unlisted_group_needs_bootstrap_join_or_auto_join(tmp_p
         ({"is_complete": True}, "decided", 0),
     ],
 )
-def test_open_writes_nothing_while_it_waits_for_discovery_records_or_a_verdict(
+def test_startup_that_times_out_waiting_for_discovery_creates_no_files(
     tmp_path, decide, options, error, seconds
 ):
     node, decide.return_value = start(**FOUNDS | {"is_complete": False} | options), Wait("decided")
@@ -85,7 +85,7 @@ def test_open_writes_nothing_while_it_waits_for_discovery_records_or_a_verdict(
 
 
 @cases("is_given", [False, True])
-def test_check_used_accepts_incomplete_records_and_closes_only_a_transport_it_opened(decide, is_given):
+def test_startup_check_of_an_existing_directory_closes_the_transport_only_if_it_opened_it(decide, is_given):
     cluster = (node := start(is_complete=False)).given
     node.given, decide.side_effect = cluster if is_given else None, [Wait("", True), Refuse("a copy")]
     with pytest.raises(WrongDirectory, match="a copy"):
@@ -96,7 +96,7 @@ def test_check_used_accepts_incomplete_records_and_closes_only_a_transport_it_op
 @cases(
     ("id", "has_entries", "stage"), [(NO_CLUSTER, 0, Stage.BLANK), (NO_CLUSTER, 1, Stage.USED), (NAMES, 0, Stage.USED)]
 )
-def test_directory_counts_as_used_with_a_cluster_id_or_an_entry_and_is_checked_once(decide, id, has_entries, stage):
+def test_startup_treats_a_directory_as_used_if_it_has_a_cluster_id_or_a_log_entry(decide, id, has_entries, stage):
     node = start()
     for _ in range(2):
         node.check_used(used(id, has_entries), None, LastLocation(int))
@@ -104,7 +104,7 @@ def test_directory_counts_as_used_with_a_cluster_id_or_an_entry_and_is_checked_o
 
 
 @cases(("is_same", "in_use", "place"), [(1, 1, Place.SAME), (0, 0, Place.MOVED), (0, 1, Place.MOVED_IN_USE)])
-def test_check_used_distinguishes_a_moved_directory_from_a_copy_of_a_running_one(
+def test_startup_distinguishes_a_moved_data_directory_from_a_copy_of_a_running_one(
     decide, monkeypatch, is_same, in_use, place
 ):
     monkeypatch.setattr(startup_checks, "is_in_place", lambda _: is_same)
@@ -155,7 +155,7 @@ def test_bootstrap_refuses_a_directory_that_has_none_of_the_configured_groups():
         start(**FOUNDS).create_groups(stored(b="12"))
 
 
-def test_first_group_is_required_only_while_it_has_entries_but_no_cluster_id():
+def test_startup_requires_the_first_stored_group_only_while_it_has_entries_but_no_cluster_id():
     assert [first_group(each) for each in (stored(), stored(a=""), stored(a="", b="1"))] == ["", "a", "b"]
     for groups, id, has_entries in (("b", NO_CLUSTER, True), ("a", NAMES, True), ("a", NO_CLUSTER, False)):
         start(groups=groups).check_first(used(id, has_entries))

@@ -42,7 +42,7 @@ def record(world, source, target):
     return frames
 
 
-def test_a_frame_is_admitted_once_in_any_order(world):
+def test_each_frame_is_accepted_exactly_once_despite_reordering_and_duplicates(world):
     world.restart("n1", keys=KEYS)
     chance, senders = random.Random(1), [sender(world, key=key) for key in KEYS]
     frames = [[each.encode("n1", ITEMS) for each in senders] for _ in range(1_500)]
@@ -88,7 +88,7 @@ def test_a_refused_request_never_takes_effect_through_a_duplicate(core):
     assert world.machines[leader].value == 2
 
 
-def test_only_silent_clients_are_evicted_and_their_frames_stay_refused(world, monkeypatch):
+def test_full_duplicate_detection_table_evicts_an_inactive_client_and_then_refuses_its_frames(world, monkeypatch):
     monkeypatch.setattr(incarnations, "_CLIENTS_REMEMBERED", 2)
     active, silent, new = (sender(world, nonce) for nonce in (1, 2, 3))
     frames = [each.encode("n1", ITEMS) for each in (active, silent, active, new, active)]
@@ -117,7 +117,7 @@ def test_frames_refused_problem_clears_within_ten_seconds(world):
     assert (status["problems"], status["metrics"]["refused"]) == ([], {"a frame that is too short": 1})
 
 
-def test_client_reaches_the_running_incarnation_after_a_frame_from_another_one(world):
+def test_client_still_reaches_the_leader_after_a_stray_frame_from_another_run_of_that_node(world):
     leader, client = world.leader(), world.client()
     world.result(world.ask(client, {"add": 1}))
     identity, network = world.storages[leader].identity, MemoryCluster(world.hub, "~network")

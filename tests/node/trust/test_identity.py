@@ -64,7 +64,7 @@ def test_frames_of_a_restarted_node_are_not_refused_as_outdated(world: World) ->
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("restarted", [(), ("n2", "n3")])
-def test_node_on_an_outdated_directory_is_refused_and_stops_suggesting_members_replace(
+def test_node_started_on_an_outdated_directory_stops_with_advice_to_run_members_replace(
     world: World, restarted: tuple[str, ...]
 ) -> None:
     older = world.copy("n1")
@@ -139,7 +139,7 @@ def test_replayed_frames_of_an_earlier_incarnation_are_refused_and_stop_no_node(
     assert world.result(world.propose("n1", 1, group=world.names[0])) == 1
 
 
-def test_outdated_frame_gets_one_displaced_message_addressed_to_its_incarnation(world: World) -> None:
+def test_frame_from_a_peers_previous_run_is_answered_with_one_notice_that_the_run_was_replaced(world: World) -> None:
     old = [message for source, target, message in world.said if (source, target) == ("n1", "n2")][-1]
     world.restart("n1")
     world.run(1_000)
@@ -171,7 +171,7 @@ def test_outdated_directory_is_refused_even_with_a_higher_boot_count(world: Worl
 
 
 @pytest.mark.slow
-def test_outdated_directory_is_refused_even_if_its_first_frame_lacks_enough_history(world: World) -> None:
+def test_outdated_directory_is_refused_even_after_more_restarts_than_one_frame_can_list(world: World) -> None:
     older = world.copy("n1")
     for _ in range(3):
         world.restart("n1")

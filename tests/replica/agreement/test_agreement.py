@@ -28,7 +28,7 @@ from support.fleet import Bank, Digested, Fleet, Plain, doubling
 from support.world import IDS, World
 
 
-def test_combined_replica_statuses_grant_no_extra_permissions_and_failed_is_final():
+def test_adding_a_second_replica_status_permits_nothing_that_it_forbids_except_a_final_snapshot():
     assert set(PERMISSIONS) == set(Status)
     for one, other in itertools.permutations(Status, 2):
         statuses = statuses_after(statuses_after(FIRST_STATUSES[-1:], one, True), other, True)
@@ -38,7 +38,7 @@ def test_combined_replica_statuses_grant_no_extra_permissions_and_failed_is_fina
     assert statuses_after((Status.FAILED, Status.SERVING), Status.FAILED, False)[0] is Status.FAILED
 
 
-def test_writes_are_answered_before_any_seal_if_all_members_run_the_same_code(core):
+def test_writes_are_answered_before_outcome_checksums_are_logged_if_all_members_run_the_same_code(core):
     fleet = Fleet(core)
     del fleet.nodes[fleet.first]
     assert [fleet.add(1) for _ in range(3)] == [1, 2, 3]
@@ -63,7 +63,7 @@ def test_diverged_replica_fails_its_waiting_queries(core):
     assert isinstance(waiting.exception(0), Diverged)
 
 
-def test_new_strict_outcomes_group_seals_its_first_write_even_with_a_silent_member(core):
+def test_new_strict_outcomes_group_logs_checksums_for_its_first_write_even_if_a_member_is_silent(core):
     world = World(core, machine=Bank, settings=Settings(strict_outcomes=1))
     world.cut.add("n3")
     assert world.result(world.propose("n1", 1)) == 1
@@ -93,7 +93,7 @@ def test_member_that_cannot_load_a_newer_state_still_votes_and_reports_code_need
     assert fleet.values() == [2, 2, 2]
 
 
-def test_unloadable_snapshot_is_not_reported_as_installed_and_has_a_specific_remedy(core, caplog):
+def test_status_advises_running_code_that_can_load_a_copied_snapshot_that_failed_to_load(core, caplog):
     class Picky(Bank):
         def set_snapshot(self, snapshot):
             raise ValueError("no such state")
@@ -155,7 +155,7 @@ def test_rollout_that_adds_a_counter_never_returns_the_same_counter_value_twice(
 
 
 @pytest.mark.slow_cases
-def test_strict_outcomes_answers_a_write_only_after_its_seal_is_committed(core):
+def test_strict_outcomes_answers_a_write_only_after_its_outcome_checksum_is_committed(core):
     fleet = Fleet(core, settings=Settings(strict_outcomes=1))
     assert fleet.add(1) == 1
     raft = fleet.raft(fleet.first)
@@ -163,7 +163,7 @@ def test_strict_outcomes_answers_a_write_only_after_its_seal_is_committed(core):
 
 
 @pytest.mark.slow
-def test_stale_reads_never_expose_outcomes_of_code_that_lacks_the_grant(core):
+def test_stale_reads_on_a_follower_with_edited_code_never_return_its_own_differing_results(core):
     fleet = Fleet(core)
     del fleet.nodes[edited := fleet.followers[0]]  # A graceful shutdown would revoke the grant.
     assert fleet.add(10) == 10
@@ -227,7 +227,7 @@ def test_status_reports_code_needed_as_soon_as_all_members_have_diverged(core):
     assert fleet.driver(fleet.elect()).status()["obstacle"] is None
 
 
-def test_leader_stopping_before_its_seal_commits_saves_the_unsealed_state(core):
+def test_leader_shutdown_saves_its_state_even_if_its_outcome_checksums_are_not_yet_committed(core):
     fleet = Fleet(core, settings=Settings(strict_outcomes=1))
     fleet.propose(fleet.first, 5)
     fleet.until(lambda: fleet.has(Status.UNSEALED, fleet.first))
@@ -241,7 +241,7 @@ def test_leader_stopping_before_its_seal_commits_saves_the_unsealed_state(core):
 
 
 @pytest.mark.slow
-def test_needed_code_saves_its_state_before_a_later_entry_crashes_the_replica(core):
+def test_old_code_redeployed_to_fix_a_divergence_saves_its_state_before_a_later_entry_crashes_it(core):
     def poisoned(value):
         if value > 10:
             raise MemoryError
@@ -281,7 +281,7 @@ def test_last_leader_with_old_code_yields_to_the_majority_even_if_a_member_is_do
 
 
 @pytest.mark.slow_cases
-def test_leader_with_minority_code_does_not_execute_inherited_entries_to_open_a_session(core):
+def test_leader_whose_code_is_in_the_minority_leaves_pending_entries_to_the_majoritys_code(core):
     fleet = Fleet(core)
     edited = fleet.followers[0]
     fleet.deploy(doubling, edited)
@@ -293,7 +293,7 @@ def test_leader_with_minority_code_does_not_execute_inherited_entries_to_open_a_
 
 
 @pytest.mark.slow
-def test_leadership_does_not_bounce_between_code_versions_if_a_down_member_ran_both(core):
+def test_writes_continue_with_two_live_members_on_different_code_after_the_third_ran_both(core):
     fleet = Fleet(core)
     present, away = fleet.followers
     fleet.deploy(doubling, away, present)
@@ -304,7 +304,7 @@ def test_leadership_does_not_bounce_between_code_versions_if_a_down_member_ran_b
     assert [fleet.add(1), fleet.add(1)] == [21, 22]
 
 
-def test_backlog_of_writes_shares_a_few_seals_under_strict_outcomes(core):
+def test_strict_outcomes_covers_a_backlog_of_500_writes_with_at_most_five_checksum_entries(core):
     fleet = Fleet(core, settings=Settings(strict_outcomes=1, max_append_bytes=200))
     futures = [fleet.propose(fleet.first, 1) for _ in range(500)]
     assert [*map(fleet.result, futures)] == [*range(1, 501)]
@@ -342,7 +342,7 @@ def test_client_error_says_code_is_needed_if_all_members_have_diverged(core):
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", [Bank, Plain])
 @pytest.mark.parametrize("loses_power", [False, True])
-def test_accept_changed_outcomes_logs_one_waiver_and_is_not_needed_after_a_restart(core, kind, loses_power):
+def test_accept_changed_outcomes_takes_effect_once_and_is_not_needed_after_the_next_restart(core, kind, loses_power):
     fleet = Fleet(core, kind)
     fleet.add(5)
     if loses_power:
@@ -362,7 +362,7 @@ def test_accept_changed_outcomes_has_no_effect_while_a_member_has_the_agreed_sta
 
 
 @pytest.mark.slow
-def test_harmless_code_change_replays_unsealed_entries_except_after_a_power_loss(core):
+def test_harmless_code_change_on_all_nodes_needs_the_old_code_only_after_a_power_loss(core):
     fleet = Fleet(core)
     fleet.add(5)
     fleet.start(lambda: Bank("new"), *IDS)
@@ -395,7 +395,7 @@ def test_machine_with_stable_transitions_never_needs_its_earlier_code(core):
     assert fleet.acts() == [Act.GRANT]
 
 
-def test_unwritable_outcome_record_revokes_the_grant_so_answers_wait_for_a_seal(core):
+def test_leader_that_cannot_write_its_outcome_file_answers_only_after_logging_outcome_checksums(core):
     def fail(*_):
         raise OSError("broken")
 
@@ -436,7 +436,7 @@ def test_changed_outcomes_stop_the_first_upgraded_node_if_the_machine_has_no_sna
 
 
 @pytest.mark.slow_cases
-def test_replica_that_diverged_with_identical_code_exposes_only_sealed_states(core):
+def test_follower_that_diverged_despite_identical_code_still_answers_reads_with_the_agreed_values(core):
     fleet = Fleet(core, Digested)
     wrong = fleet.followers[0]
     fleet.machines[wrong].rate = 2
@@ -568,7 +568,7 @@ def test_corrupted_report_or_seal_decodes_to_valid_fields_or_raises_malformed_me
 
 
 @pytest.mark.slow
-def test_unsealed_result_ends_as_outcome_unknown_if_the_leaders_state_is_replaced(core):
+def test_write_ends_as_outcome_unknown_if_the_leaders_state_is_replaced_before_its_result_is_agreed(core):
     fleet = Fleet(core, settings=Settings(strict_outcomes=1, snapshot_entries=5, keep_entries=0))
     assert fleet.add(1) == 1
     held = fleet.propose(fleet.first, 10, 60_000)

@@ -81,7 +81,7 @@ def test_voter_taking_its_shutdown_snapshot_does_not_help_to_commit_new_entries(
     assert fleet.add(1) == 3
 
 
-def test_shutdown_first_executes_the_entries_that_a_crashed_leader_sealed(core):
+def test_follower_executes_the_writes_that_a_crashed_leader_acknowledged_before_it_shuts_down(core):
     fleet = Fleet(core)
     one, two = fleet.followers
     fleet.stop(one)
@@ -103,7 +103,7 @@ def test_shutdown_first_executes_the_entries_that_a_crashed_leader_sealed(core):
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("witnesses", [(), ("n3",)])
-def test_leader_issues_no_grant_until_a_gracefully_stopped_voter_returns(core, witnesses):
+def test_writes_wait_for_logged_outcome_checksums_until_a_gracefully_stopped_voter_returns(core, witnesses):
     fleet = Fleet(core, witnesses=witnesses)
     away = witnesses[0] if witnesses else fleet.followers[0]
     fleet.stop(away)
@@ -130,14 +130,14 @@ def test_a_replica_and_a_witness_serve_with_new_code_after_clean_stops(core, old
 
 
 @pytest.mark.parametrize(("voters", "learners", "leaves"), [("a", "", False), ("a", "b", True), ("b", "a", False)])
-def test_sole_voter_revokes_its_grant_at_shutdown_only_if_it_has_a_learner(core, voters, learners, leaves):
+def test_sole_voter_announces_its_shutdown_to_the_group_only_if_it_has_a_learner(core, voters, learners, leaves):
     a = Replica("grant t").given({"raft.configuration": core.Configuration([*voters], learners=[*learners])})
     a.agreement.departure.step(START)
     assert a.verifier.is_leaving == leaves
 
 
 @pytest.mark.slow_cases
-def test_shutdown_skips_the_revocation_wait_without_a_quorum_or_with_stable_transitions(core):
+def test_shutdown_does_not_wait_for_outcome_agreement_without_a_quorum_or_with_stable_transitions(core):
     class Stable(Bank):
         stable_transitions = True
 

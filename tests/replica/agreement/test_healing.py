@@ -58,7 +58,7 @@ def test_failed_snapshot_load_takes_effect_only_when_the_event_loop_is_notified(
         ({"on_disk": 5}, {}, 6),
     ],
 )
-def test_resync_asks_only_members_whose_state_is_ahead_of_the_proven_or_stored_index(options, facts, least):
+def test_resync_requests_a_copy_only_from_members_ahead_of_its_own_verified_or_stored_state(options, facts, least):
     a = Replica("grant t t", **options).given(facts).differ()
     a.hear("b", available=least - 1).hear("c", available=least).resync.turn(START)
     assert {id: each.wanted for id, each in a.told().items()} == {"b": 0, "c": least}
@@ -71,7 +71,7 @@ def test_resync_copies_only_a_committed_snapshot_at_least_as_new_as_requested(av
     assert a.installer.copy.called == is_copied != bool(a.sent) and a.resync.due > a.raft.now
 
 
-def test_resync_polls_twice_per_heartbeat_then_reports_diverged_until_a_member_can_help():
+def test_resync_keeps_polling_and_reports_diverged_until_a_member_has_a_state_to_copy():
     a = Replica("grant t").differ().hear(available=2, offer=snapshot(2))  # Too early to count.
     turns = [("c" in a.at(ms).turn().told(), (a.resync.due - START) // 1000) for ms in (1, 50, 51, 2_001)]
     assert turns == [(True, 51), (False, 51), (True, 101), (True, 2_501)] and a.replica_status.has(Status.DIVERGED)
@@ -94,7 +94,7 @@ def test_first_resync_has_no_backoff_even_at_clock_zero():
     copied(Replica("grant t"), -START // 1000)
 
 
-def test_sole_member_clears_a_resolved_problem_and_keeps_running():
+def test_sole_member_clears_an_outdated_code_needed_problem_instead_of_stopping():
     a = Replica(members="a").given({"agreement.problem": "needs the code"})
     assert not (a.turn().agreement.problem or a.stop.called)
 

@@ -47,7 +47,7 @@ def as_release_040():
 
 
 @pytest.mark.slow
-def test_changing_an_unused_code_part_keeps_the_grant_and_needs_no_old_code(core):
+def test_editing_an_unused_item_of_code_parts_does_not_count_as_a_code_change(core):
     fleet = Fleet(core, Converting)
     fleet.deploy(other_rate, *fleet.followers)
     fleet.add(1)
@@ -59,7 +59,7 @@ def test_changing_an_unused_code_part_keeps_the_grant_and_needs_no_old_code(core
 
 
 @pytest.mark.slow_cases
-def test_first_use_of_a_code_part_is_sealed_before_any_replica_exposes_the_outcome(core):
+def test_write_that_first_uses_an_item_of_code_parts_is_answered_only_after_its_outcome_is_agreed(core):
     fleet = Fleet(core, Converting)
     fleet.deploy(other_rate, *fleet.followers)
     for _ in range(20):
@@ -72,7 +72,7 @@ def test_first_use_of_a_code_part_is_sealed_before_any_replica_exposes_the_outco
 
 
 @pytest.mark.slow
-def test_changing_a_used_code_part_causes_code_needed_after_a_power_loss(core):
+def test_editing_a_used_item_of_code_parts_reports_code_needed_after_a_power_loss(core):
     fleet = Fleet(core, Converting)
     fleet.add(USING)
     fleet.run(1_000)
@@ -90,7 +90,7 @@ def test_changing_a_used_code_part_causes_code_needed_after_a_power_loss(core):
 
 
 @pytest.mark.slow_cases
-def test_upgrade_from_0_4_0_after_a_power_loss_needs_no_old_code_and_renews_the_grant(core):
+def test_upgrade_from_0_4_0_after_a_power_loss_recovers_the_state_without_the_old_release(core):
     with as_release_040():
         fleet = Fleet(core, Converting)
     fleet.add(USING)
@@ -107,7 +107,7 @@ def in_both_releases(present, previous):
     return new, Identity(Code(previous * 8, "shop"), b"4" * 8)
 
 
-def test_code_identities_are_compared_by_inner_tag_if_present_and_else_by_the_0_5_0_id():
+def test_code_is_recognized_by_its_current_id_or_by_its_0_5_0_id_if_it_has_no_other():
     wheel, old_wheel = in_both_releases(b"a", b"w")
     checkout, old_checkout = in_both_releases(b"a", b"c")
     edited, _ = in_both_releases(b"b", b"w")
@@ -115,7 +115,7 @@ def test_code_identities_are_compared_by_inner_tag_if_present_and_else_by_the_0_
     assert [wheel.read(*other.code.plain()).id == wheel.code.id for other in others] == [True, True, False, False]
 
 
-def test_a_grant_has_an_inner_tag_once_no_member_runs_release_050():
+def test_logged_code_name_includes_the_new_style_id_only_once_no_member_runs_release_0_5_0():
     new, old = in_both_releases(b"a", b"w")
     assert new.to_grant(False, has_050=True).plain() == old.code.plain()
     for has_050 in (True, False):

@@ -145,7 +145,7 @@ def test_diverged_rows_are_patched_without_making_or_copying_a_snapshot(fleet, t
 
 
 @pytest.mark.slow
-def test_long_rollout_copies_each_change_about_once_and_leaves_no_patches_behind(fleet):
+def test_diverged_follower_copies_each_changed_row_about_once_during_a_long_rollout(fleet):
     for number in range(12):
         fleet.call(f"key {number}", "put", Random(number).randbytes(5_000))
         fleet.call("warm", "add")
@@ -158,7 +158,7 @@ def test_long_rollout_copies_each_change_about_once_and_leaves_no_patches_behind
 
 
 @pytest.mark.slow
-def test_rollout_copies_only_patches_across_the_leadership_transfer_and_the_last_node(fleet):
+def test_diverged_replicas_copy_only_changed_rows_through_the_last_steps_of_a_rollout(fleet):
     fleet.call("warm", "add")
     fleet.deploy(Doubling, fleet.other)
     assert fleet.call("warm", "add") == 4
@@ -231,7 +231,7 @@ def test_full_snapshot_is_copied_if_a_replica_diverges_with_identical_code(core,
 
 
 @pytest.mark.slow
-def test_full_snapshot_is_copied_if_the_source_has_forgotten_the_patch_base(fleet, monkeypatch):
+def test_full_snapshot_is_copied_if_the_source_no_longer_knows_which_rows_changed(fleet, monkeypatch):
     monkeypatch.setattr(changes, "_MAX_BYTES", 0)
     fleet.cut.add(fleet.one)
     for _ in range(2):

@@ -157,7 +157,7 @@ def wallets(request, tmp_path):
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("kind", [Cents, Mills, CentsWithTimer])
-def test_calls_timers_and_reads_keep_their_values_through_a_rollout(wallets, kind):
+def test_no_call_or_timer_is_lost_or_miscomputed_during_a_rollout_with_a_migration(wallets, kind):
     wallets.roll_out(kind, "n1", "n2")
     wallets.call("deposit", 5)
     assert (wallets.euros(), wallets.version(), wallets.client().status()["leader"]) == (105, 1, "n3")
@@ -174,7 +174,7 @@ def test_calls_timers_and_reads_keep_their_values_through_a_rollout(wallets, kin
 
 
 @pytest.mark.slow
-def test_wait_on_an_upgraded_node_is_answered_by_old_code_and_survives_the_migration(wallets):
+def test_waiting_query_on_an_upgraded_node_is_answered_correctly_before_and_after_the_migration(wallets):
     wallets.roll_out(Cents, "n1", "n2")
     node = wallets.nodes["n1"]
     early, late, never = (
@@ -284,7 +284,7 @@ def test_status_reports_code_needed_not_migration_waiting_if_the_old_code_is_nee
 
 
 @pytest.mark.slow
-def test_quorum_restarted_with_new_code_keeps_calls_and_timers_correct_until_the_last_node(wallets):
+def test_calls_and_timers_give_correct_results_if_the_last_node_is_upgraded_long_after_the_quorum(wallets):
     wallets.call("deposit_later", 2, 7)
     wallets.stop()
     wallets.deploy(Cents, "n1", "n2")
@@ -460,7 +460,7 @@ def test_upgrade_from_0_7_0_keeps_a_group_serving_despite_its_failed_migration(t
         assert wallets.nodes["n1"]._runtime.loop.drivers["a"].sessions.protocol.version == 8
 
 
-def test_unmigrated_group_exempted_by_0_8_0_keeps_serving_after_a_code_change(tmp_path):
+def test_group_that_release_0_8_0_let_serve_without_migrating_keeps_serving_after_a_code_change(tmp_path):
     class Exempt(Euros):
         version = 2
 
@@ -515,7 +515,7 @@ def test_accept_changed_outcomes_does_not_run_new_methods_before_migrate(tmp_pat
         assert wallets.euros() == 50
 
 
-def test_leader_with_a_pending_migration_does_not_waive_outcomes(tmp_path):
+def test_accept_changed_outcomes_has_no_effect_while_a_migration_is_pending(tmp_path):
     with Wallets(tmp_path, settings=Settings(accept_changed_outcomes=1)) as wallets:
         wallets.deploy(Euros, *IDS)
         wallets.call("deposit", 50)
@@ -543,7 +543,7 @@ def test_last_voter_with_old_code_saves_its_state_promptly_before_each_answer(wa
 
 
 @pytest.mark.parametrize("is_requested", [True, False])
-def test_only_the_early_save_stores_an_unsealed_state_even_if_a_snapshot_is_due(wallets, monkeypatch, is_requested):
+def test_state_with_unconfirmed_results_is_saved_only_on_explicit_request_not_by_a_due_snapshot(wallets, monkeypatch, is_requested):
     """Keyed objects get only a checkpoint.  If the seal is lost, a patch replaces that, but no snapshot."""
 
     def lose_the_seal(compaction, index, save=early_save.Compaction.save_unsealed):
@@ -562,7 +562,7 @@ def test_only_the_early_save_stores_an_unsealed_state_even_if_a_snapshot_is_due(
     assert (driver.raft.snapshot_index >= driver.applier.changed) == (is_requested and not wallets.is_keyed)
 
 
-def test_no_early_save_is_made_or_awaited_if_snapshots_are_off(tmp_path):
+def test_last_voter_with_old_code_answers_without_saving_its_state_if_snapshots_are_off(tmp_path):
     with Wallets(tmp_path, settings=Settings(snapshot_entries=0)) as wallets:
         wallets.deploy(Euros, *IDS)
         wallets.call("deposit", 1)
@@ -573,7 +573,7 @@ def test_no_early_save_is_made_or_awaited_if_snapshots_are_off(tmp_path):
         assert driver.compaction.saved_index() < driver.applier.changed
 
 
-def test_calls_stop_waiting_for_early_saves_after_one_times_out(wallets, monkeypatch, caplog):
+def test_calls_stop_waiting_for_the_last_old_code_voter_to_save_its_state_after_one_timeout(wallets, monkeypatch, caplog):
     monkeypatch.setattr(early_save.Compaction, "save_unsealed", lambda *_: True)
     wallets.roll_out(Cents, "n1", "n2")
     wallets.call("deposit", 1, timeout=5)
@@ -633,7 +633,7 @@ def pauses(kind, version=1, by_declaration=False):
         ("self.b = sum(self.a)", "self.a.append(n)\nif NEW: self.b += n", "len(self.a)", False),
     ],
 )
-def test_version_check_avoids_the_pause_only_if_it_guards_every_use_of_migrated_state(
+def test_calls_pause_for_a_migration_unless_a_version_check_guards_every_use_of_migrated_state(
     tmp_path, step, write, read, is_pending
 ):
     path = tmp_path / "edited.py"

@@ -47,7 +47,7 @@ def test_leader_tracks_a_divergence_until_it_is_healed_or_the_term_ends():
 
 
 @cases("wanted", range(4))
-def test_requested_snapshot_is_made_only_for_a_proven_index(wanted):
+def test_member_makes_a_snapshot_for_a_peer_only_if_it_has_verified_the_requested_index(wanted):
     assert Replica("grant t").hear(wanted=wanted).compaction.want.called == (wanted in (1, 2))
 
 
@@ -66,7 +66,7 @@ def test_members_own_report_of_its_code_overrides_second_hand_reports(time, then
         (3, {"compaction.can_make": False, Status.STOPPING: True}, 0, False),
     ],
 )
-def test_report_offers_only_proven_states_and_sets_may_lead_only_if_able(stored, facts, available, may_lead):
+def test_member_reports_only_a_verified_state_as_available_for_copying(stored, facts, available, may_lead):
     a = Replica("grant t").given(facts | {"store.current": from_fields(snapshot(stored))})
     told = a.hear(answers=0).told()["b"]
     assert (told.available, bool(told.offer), told.may_lead, told.revoked) == (available, stored < 3, may_lead, 2)
@@ -85,29 +85,29 @@ def test_report_offers_only_proven_states_and_sets_may_lead_only_if_able(stored,
         ("grant", {"verifier.distrust_until": NEVER}, True),
     ],
 )
-def test_unusual_state_is_reported_every_heartbeat_until_the_leader_answers(log, facts, tells):
+def test_member_with_other_code_or_differing_outcomes_reports_every_heartbeat_until_the_leader_answers(log, facts, tells):
     a = Replica(log).given(facts)
     assert [bool(a.at(ms).turn().sent) for ms in (0, 99, 100)] == [tells, False, tells]
     assert a.agreement.deadline() == (START + 200_000 if tells else NEVER)
     assert not a.hear("b").at(200).turn().sent
 
 
-def test_report_contains_the_index_of_the_revocation_not_of_a_later_entry():
+def test_member_reports_the_index_at_which_early_answers_were_revoked_not_a_later_one():
     assert Replica("grant revoke n").hear(answers=0).told()["b"].revoked == 2
 
 
-def test_member_reports_to_the_leader_when_its_nondeterminism_flag_expires():
+def test_member_tells_the_leader_when_it_no_longer_suspects_nondeterminism():
     a = Replica().given({"verifier.distrust_until": START + 900_000}).turn().hear("b").turn()
     assert a.agreement.deadline() == START + 900_000 and not a.at(900).turn().told()["b"].saw_nondeterminism
 
 
 @cases(("log", "due"), [("grant", NEVER), ("revoke", 0)])
-def test_applying_entries_schedules_an_agreement_turn_only_without_a_grant(log, due):
+def test_applying_entries_schedules_an_agreement_step_only_if_answers_must_wait_for_checksums(log, due):
     assert Replica(log).turn().write("t").apply().agreement.deadline() == due
 
 
 @cases("status", [Status.WITNESS, Status.JOINING, Status.FAILED])
-def test_witness_joining_or_failed_replica_ignores_reports(status):
+def test_witness_joining_or_failed_replica_ignores_other_members_outcome_reports(status):
     a = Replica("| revoke").given({status: True}).turn()
     a.agreement.receive("b", 1, constants.REPORT, b"junk", None)
     assert a.agreement.deadline() == NEVER and not a.compaction.turn.called
@@ -128,11 +128,11 @@ def test_witness_joining_or_failed_replica_ignores_reports(status):
         ("revoke | t seal:2", LEADS, False),
     ],
 )
-def test_is_ready_requires_a_leader_and_catching_up_with_the_sealed_outcomes(log, facts, is_ready):
+def test_replica_is_ready_only_if_it_has_a_leader_and_has_caught_up_with_the_agreed_outcomes(log, facts, is_ready):
     assert Replica(log).given(facts).agreement.is_ready() == is_ready
 
 
-def test_is_ready_waits_for_the_last_index_in_each_new_leaders_first_report():
+def test_replica_is_not_ready_until_it_applies_the_last_index_that_a_new_leader_first_reported():
     assert not Replica().write("revoke", commits=False).agreement.is_ready()
     a = Replica("revoke | n").turn().hear("b", last=2).turn()
     assert not a.agreement.is_ready() and a.apply().hear("b", last=9).turn().agreement.is_ready()

@@ -35,7 +35,7 @@ def doubted(replica):
 
 
 @cases("is_edit", [False, True])
-def test_divergence_triggers_a_file_check_on_both_sides_only_with_identical_code(is_edit):
+def test_divergence_despite_identical_code_makes_both_replicas_suspect_damaged_files(is_edit):
     one = Replica("grant t").given(HAS_FILES).differ(OTHER if is_edit else OWN)
     other = Replica("grant t").given(HAS_FILES).hear("b", divergence=differs_at(2, is_edit))
     assert one.context.damage.is_suspected == other.context.damage.is_suspected == (not is_edit)
@@ -48,7 +48,7 @@ def test_each_reported_divergence_triggers_only_one_file_check():
 
 
 @cases(("facts", "is_offered"), [({}, True), (SUSPECTED, False), ({Status.DAMAGED: True}, False)])
-def test_a_state_that_may_be_damaged_is_not_offered(facts, is_offered):
+def test_member_does_not_offer_its_snapshot_to_peers_if_its_state_may_be_damaged(facts, is_offered):
     a = Replica("grant t").given(facts | {"store.current": from_fields(snapshot(2))})
     assert bool(a.hear(answers=0).told()["b"].offer) == is_offered
 
@@ -58,7 +58,7 @@ def test_state_suspected_of_damage_is_not_used_for_a_snapshot_or_patch():
     assert not a.compaction.want.called and not a.donor.ask.called
 
 
-def test_files_suspected_of_damage_are_replaced_only_after_their_check():
+def test_replica_checks_its_possibly_damaged_files_before_copying_another_members_state():
     a = Replica("grant t").given(HAS_FILES).differ(OWN).turn().hear("b", available=2, offer=snapshot(2))
     assert not a.at(50).turn().installer.copy.called
     a.context.damage.is_suspected = False
@@ -86,21 +86,21 @@ def test_encoded_report_omits_only_unused_trailing_fields(fields, omitted):
 
 
 @cases(("before", "after"), [(0, 3), (9, 9)])
-def test_retraction_covers_all_executed_entries_and_never_shrinks(before, after):
+def test_damaged_replica_withdraws_the_outcomes_of_all_entries_that_it_has_executed(before, after):
     a = Replica("grant t t").given({"replay.record.retracted": before})
     a.verifier.retract()
     assert a.hear(answers=0).told()["b"].retracted == after
 
 
 @cases(("code", "entries"), [(OWN, [2, 3]), (OTHER, None)])
-def test_already_diverged_replica_marks_entries_in_doubt_but_retracts_nothing(code, entries):
+def test_damage_found_after_a_divergence_marks_entries_as_doubtful_without_withdrawing_outcomes(code, entries):
     a = Replica("grant t t").differ(code)
     a.verifier.retract()
     assert (doubted(a), a.verifier.retracted, a.verifier.distrust_until) == (entries, 0, 0)
 
 
 @cases(("retracted", "entries"), [(2, None), (3, [2, 3])])
-def test_divergence_from_retracted_outcomes_is_not_blamed_on_nondeterminism(retracted, entries):
+def test_divergence_that_file_damage_explains_is_not_blamed_on_nondeterminism(retracted, entries):
     healthy = Replica("grant t t").differ(OWN).hear("b", retracted=retracted)
     rebuilt = Replica("grant t t").given({"replay.record.retracted": retracted}).differ(OWN)
     for a in (healthy, rebuilt):
@@ -108,20 +108,20 @@ def test_divergence_from_retracted_outcomes_is_not_blamed_on_nondeterminism(retr
 
 
 @cases(("retracted", "needed", "entries"), [(1, OWN, None), (2, None, [2, 2])])
-def test_replay_must_match_a_recorded_outcome_unless_it_is_retracted(retracted, needed, entries):
+def test_replay_must_match_a_recorded_outcome_unless_it_was_withdrawn_because_of_damage(retracted, needed, entries):
     a = Replica("grant t seal:2").given({"replay.record.retracted": retracted})
     a.verifier.differ_from_record(2)
     assert (a.verifier.needed_code, doubted(a), a.replay.forget_outcomes.called) == (needed, entries, not needed)
 
 
 @cases(("code", "needed"), [(OWN, None), (FIXED, FIXED)])
-def test_replay_that_differs_from_an_unsealed_retracted_outcome_is_unproven(code, needed):
+def test_state_is_unverified_if_its_replay_differs_from_an_unconfirmed_outcome_from_damaged_files(code, needed):
     a = Replica("grant t", code).given({"replay.record.retracted": 2})
     a.verifier.differ_from_record(2)
     assert (a.verifier.is_proven, a.verifier.needed_code, a.replay.forget_outcomes.called) == (False, needed, False)
 
 
-def test_replay_that_differs_from_both_a_retracted_outcome_and_its_seal_is_diverged():
+def test_rebuilt_replica_is_diverged_if_its_replay_differs_from_its_record_and_the_agreed_checksums():
     a = Replica("grant t").given({"replay.record.retracted": 2}).write("seal:2", sums=[12345]).apply()
     assert a.verifier.is_proven
     a.verifier.differ_from_record(2)
@@ -135,18 +135,18 @@ def test_rebuilt_leader_is_diverged_if_its_replay_differs_from_its_earlier_answe
 
 
 @cases(("own", "other", "waives"), [(0, 2, True), (2, 0, True), (2, 2, False)])
-def test_waiving_a_seal_requires_a_voter_that_has_retracted_nothing(own, other, waives):
+def test_overruling_agreed_outcomes_requires_a_voter_that_has_not_reported_file_damage(own, other, waives):
     a = Replica("revoke t").given({"replay.record.retracted": own}).differ(OWN)
     assert (a.hear("b", divergence=differs_at(2), retracted=other).lead() == "waive") == waives
 
 
-def test_a_seal_that_a_healthy_member_has_reproduced_is_not_overruled():
+def test_agreed_outcomes_are_not_overruled_if_a_healthy_member_has_reproduced_them():
     a = Replica("revoke t").differ(OWN).hear("b", divergence=differs_at(2), retracted=2)
     assert a.hear("c", proven=2).lead() != "waive"
 
 
 @cases("retracted", [0, 2])
-def test_a_waiver_keeps_the_record_of_retracted_outcomes(retracted):
+def test_discarding_agreed_checksums_clears_the_local_outcome_record_unless_damage_was_found(retracted):
     a = Replica("revoke t").given({"replay.record.retracted": retracted}).write("waive").apply()
     assert a.replay.forget_outcomes.called == (not retracted)
 
@@ -162,19 +162,19 @@ def test_a_waiver_keeps_the_record_of_retracted_outcomes(retracted):
         pytest.param(OTHER, "bcd", {}, False, id="the leader has other code"),
     ],
 )
-def test_seal_is_waived_only_by_an_undamaged_leader_with_a_majority_of_full_voters(code, differing, facts, waives):
+def test_only_an_undamaged_leader_with_a_majority_of_non_witness_voters_overrules_agreed_outcomes(code, differing, facts, waives):
     a = Replica("revoke t", members="abcde").differ(code).hear(differing, divergence=differs_at(2))
     assert (a.hear("e", retracted=2).given(facts).lead() == "waive") == waives
 
 
 @cases("retracted", [1, 2])
-def test_diverged_sole_member_stops_even_if_it_has_retracted_the_outcome(retracted):
+def test_diverged_sole_member_stops_even_if_file_damage_explains_the_divergence(retracted):
     a = Replica("revoke t", members="a").given({"replay.record.retracted": retracted}).differ(OWN)
     assert a.turn().stop.called and not doubted(a)
     assert a.agreement.problem.code == "code_needed"
 
 
-def test_replica_that_has_retracted_logs_when_no_member_has_a_state_to_copy(caplog):
+def test_replica_that_diverged_after_file_damage_logs_that_no_member_has_a_state_to_copy(caplog):
     Replica("revoke t").given({"replay.record.retracted": 2}).differ(OWN).turn().at(2_000).turn()
     assert "no member has a state to copy" in caplog.text
 

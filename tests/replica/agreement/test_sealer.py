@@ -28,18 +28,18 @@ WITNESS = {"raft.configuration": Configuration([*"abc"], witnesses=["c"])}
         ("t | n", 0, {}, ""),
     ],
 )
-def test_first_seal_entry_is_logged_once_the_leader_has_applied_the_earlier_log(log, strict, facts, done):
+def test_leader_starts_outcome_agreement_only_after_it_has_applied_the_earlier_transitions(log, strict, facts, done):
     assert Replica(log, strict_outcomes=strict).given(facts).lead() == done
 
 
 @cases(("log", "done"), [("t n", "grant compare"), ("grant | n", "")])
-def test_first_grant_is_followed_by_a_compare_if_a_snapshot_holds_earlier_state(log, done):
+def test_starting_outcome_agreement_requests_a_state_comparison_if_a_snapshot_holds_earlier_writes(log, done):
     (a := Replica(log).hear()).log.compact(2)
     assert a.lead() == done
 
 
 @cases(("waits", "open_term"), [(True, 0), (False, NEVER)])
-def test_group_that_needs_seals_accepts_no_proposal_while_a_members_protocol_is_unknown(waits, open_term):
+def test_group_that_needs_outcome_agreement_accepts_no_proposal_while_a_members_protocol_is_unknown(waits, open_term):
     a = Replica("n").given(SILENT | {"upgrades.waits_for_seals": waits})
     assert (a.lead(), a.leadership.open_term) == ("", open_term)
 
@@ -47,7 +47,7 @@ def test_group_that_needs_seals_accepts_no_proposal_while_a_members_protocol_is_
 @cases(
     ("facts", "due"), [({}, START + 100_000), ({"raft.quiesced": 1}, NEVER), ({"context.node.protocol_of": 0}, NEVER)]
 )
-def test_leader_without_seals_rechecks_member_protocols_unless_quiesced(facts, due):
+def test_leader_rechecks_a_silent_members_protocol_after_a_heartbeat_unless_the_group_is_quiesced(facts, due):
     a = Replica("n").given(SILENT | facts)
     assert not a.lead() and a.agreement.deadline() == due
 
@@ -97,7 +97,7 @@ def test_leader_without_seals_rechecks_member_protocols_unless_quiesced(facts, d
         ("| revoke", {"proven": 2}, {}, {"verifier.needed_code": OTHER}, "to b", 0),
     ],
 )
-def test_leaders_next_action_and_proposal_acceptance_follow_its_log_and_member_reports(
+def test_leader_executes_logs_checksums_or_transfers_leadership_as_the_decision_table_specifies(
     log, b, c, facts, done, open_term
 ):
     a = Replica(log).given(facts)
@@ -108,11 +108,11 @@ def test_leaders_next_action_and_proposal_acceptance_follow_its_log_and_member_r
 
 
 @cases(("log", "open_term"), [("grant", NEVER), ("grant*", 0), ("grant revoke", 0), ("n", None)])
-def test_follower_is_prepared_to_accept_proposals_only_while_its_code_has_the_grant(log, open_term):
+def test_follower_would_accept_proposals_upon_election_only_if_its_code_may_answer_early(log, open_term):
     assert Replica(log).turn().leadership.open_term == open_term
 
 
-def test_a_silent_member_is_asked_each_heartbeat_for_one_election_timeout():
+def test_leader_asks_a_silent_member_for_its_report_every_heartbeat_for_one_election_timeout():
     a = Replica("revoke").hear("b")
     turns = [(a.at(ms).lead(), *a.told(), (a.sealer.due - START) // 1000) for ms in (0, 99, 100, 500)]
     assert turns == [("", "c", 100), ("", 100), ("", "c", 200), ("execute", (NEVER - START) // 1000)]
@@ -122,19 +122,19 @@ def test_a_silent_member_is_asked_each_heartbeat_for_one_election_timeout():
 
 
 @cases(("distrust_until", "done"), [(0, "to c"), (NEVER, "execute")])
-def test_leader_yields_to_a_majority_that_saw_nondeterminism_unless_it_saw_some_too(distrust_until, done):
+def test_leader_transfers_leadership_if_a_majority_saw_nondeterminism_and_it_saw_none(distrust_until, done):
     a = Replica("revoke | t").given({"verifier.distrust_until": distrust_until})
     assert a.hear(saw_nondeterminism=True, refuses_grants=True).lead() == done
 
 
 @cases(("learners", "lost", "done"), [("", "", "to d"), ("", "e", "to d"), ("ef", "", "execute")])
-def test_leader_yields_only_to_a_live_voter_of_a_majority_with_other_code(learners, lost, done):
+def test_leader_transfers_leadership_to_a_live_voter_if_most_voters_run_other_code(learners, lost, done):
     members = Configuration([*"abcd", "g" if learners else "e"], learners=[*learners])
     a = Replica("revoke | t").given({"raft.configuration": members, "lost": lost})
     assert a.hear("bg").hear("cdef", **EDITED).lead() == done
 
 
-def test_writes_wait_only_once_and_for_twenty_election_timeouts_for_a_successor():
+def test_leader_with_minority_code_resumes_writes_after_twenty_election_timeouts_without_a_successor():
     a = Replica("revoke | t")
     turns = [a.at(ms).hear(**EDITED, may_lead=False).lead() for ms in (0, 9_999, 10_000, 10_001)]
     assert turns == ["", "", "execute", "execute"] and "different code" in a.agreement.notes()[0]
@@ -142,7 +142,7 @@ def test_writes_wait_only_once_and_for_twenty_election_timeouts_for_a_successor(
     assert not a.given({"raft.role": FOLLOWER}).agreement.notes()
 
 
-def test_successor_is_chosen_only_if_its_report_is_recent_and_follows_the_write_pause():
+def test_leadership_is_transferred_only_to_a_member_that_reported_recently_and_after_writes_paused():
     a = Replica("revoke | t").hear(**EDITED)
     assert [a.at(1).lead(), a.hear(**EDITED).lead(), a.at(501).lead(), a.at(502).lead()] == ["", "to c", "to b", ""]
 
@@ -163,25 +163,25 @@ def test_successor_is_chosen_only_if_its_report_is_recent_and_follows_the_write_
         ("t grant* t revoke", {}, "seal:2"),
     ],
 )
-def test_unsealed_batch_continues_only_with_entries_that_the_leader_can_execute(log, facts, done):
+def test_leader_ends_a_batch_and_logs_its_checksums_when_it_may_not_execute_the_next_entry(log, facts, done):
     a = Replica(f"revoke | {log}", strict_outcomes=1).hear()
     assert a.lead() == "execute" and a.apply().given(facts).lead() == done
 
 
 @cases(("log", "ms", "done"), [("t t t", 99, "execute"), ("t t t", 100, "seal:3"), ("t t", 0, "seal:3")])
-def test_unsealed_batch_takes_no_later_entries_and_is_sealed_after_a_heartbeat(log, ms, done):
+def test_leader_logs_a_batchs_checksums_after_its_original_entries_or_after_one_heartbeat(log, ms, done):
     a = Replica(f"revoke | {log}", strict_outcomes=1).hear()
     assert a.lead() == a.apply().lead() == a.write("t").at(ms).lead() == "execute" and a.apply().lead() == done
 
 
-def test_leader_with_a_grant_executes_entries_without_waiting_for_a_seal():
+def test_leader_allowed_to_answer_early_executes_entries_first_and_logs_their_checksums_later():
     a = Replica("grant | t t").hear()
     assert a.lead() == "execute" and not a.agreement.notes()
     assert [a.apply().lead(), a.at(200).lead()] == ["", "seal:2"]
 
 
 @cases(("writes", "ms"), [(0, 200), (1, 400), (30, 2_000)])
-def test_seal_under_a_grant_is_logged_after_a_pause_in_writes_or_twenty_heartbeats(writes, ms):
+def test_leader_logs_deferred_outcome_checksums_when_writes_pause_or_after_twenty_heartbeats(writes, ms):
     a, now = Replica("grant t"), 0
     while not a.at(now).lead() and now < 3_000:
         if (now := now + 100) <= 100 * writes:
@@ -193,12 +193,12 @@ def test_seal_under_a_grant_is_logged_after_a_pause_in_writes_or_twenty_heartbea
     ("log", "compared", "done"),
     [("grant t t", 1, ""), ("grant t t t", 1, "seal:4"), ("grant t t", 2, "seal:2"), ("revoke t t", 2, "seal:3")],
 )
-def test_stable_transitions_machine_is_sealed_at_a_digest_or_after_many_entries(monkeypatch, log, compared, done):
+def test_leader_logs_checksums_of_a_stable_transitions_machine_at_a_digest_or_after_many_entries(monkeypatch, log, compared, done):
     monkeypatch.setattr("raftplug.replica.agreement.sealer._SEAL_ENTRIES", 3)
     assert Replica(log, FIXED).given({"trail.compared": compared}).lead() == done
 
 
-def test_sealer_notice_only_moves_the_deadline_earlier_and_only_on_the_leader():
+def test_sealer_notice_schedules_the_leaders_next_checksum_entry_but_never_postpones_it():
     (a := Replica("grant t")).sealer.notice()
     assert a.sealer.due == NEVER and not a.lead()
     for due in (NEVER, 5):
@@ -207,7 +207,7 @@ def test_sealer_notice_only_moves_the_deadline_earlier_and_only_on_the_leader():
 
 
 @cases(("own", "other"), [(False, False), (True, False), (False, True)])
-def test_seal_is_marked_unordered_if_any_member_saw_a_different_result_order(own, other):
+def test_checksum_entry_is_marked_unordered_if_any_member_saw_a_different_result_order(own, other):
     a = Replica("revoke t").given({"verifier.is_unordered": own}).hear(is_unordered=other)
     assert a.lead() == "seal:2" and a.proposed.is_unordered == (own or other)
 
@@ -234,30 +234,30 @@ def on_another_directory(id):
         (1, 3, on_another_directory("c"), ""),
     ],
 )
-def test_reserved_entries_are_released_only_if_every_member_reports_after_the_revocation(shown, revoked, facts, done):
+def test_leader_frees_entries_reserved_for_other_code_only_after_all_members_report_what_they_exposed(shown, revoked, facts, done):
     a = Replica("grant* | t revoke").given(facts).hear("b", revoked=3, shown=[0] * 4)
     assert a.hear("c", revoked=revoked, shown=[shown] * 4 if shown else []).lead() == done
 
 
 @cases(("own", "other", "done"), [(0, False, "block"), (1, False, "waive"), (0, True, "waive")])
-def test_accept_changed_outcomes_on_any_member_waives_seals_after_four_election_timeouts(own, other, done):
+def test_accept_changed_outcomes_on_any_member_unblocks_the_leader_after_four_election_timeouts(own, other, done):
     a = Replica("grant* | t revoke", accept_changed_outcomes=own)
     assert [a.at(ms).hear(accepts=other).lead() for ms in (0, 1_999, 2_000)] == ["", "", done]
 
 
-def test_no_seal_is_waived_during_a_state_copy_or_while_another_member_can_lead():
+def test_accept_changed_outcomes_has_no_effect_during_a_state_copy_or_while_another_member_can_lead():
     a = Replica("revoke t", accept_changed_outcomes=1).differ().given({"installer.is_idle": False})
     assert a.lead() == a.at(9_000).lead() == ""
     a = Replica("grant* | t revoke", accept_changed_outcomes=1)
     assert not a.lead() and a.at(9_000).hear("b", **EDITED).lead() == "to b"
 
 
-def test_sole_member_with_accept_changed_outcomes_waives_immediately():
+def test_accept_changed_outcomes_takes_effect_immediately_on_a_sole_member():
     a = Replica("revoke t", members="a", accept_changed_outcomes=1).differ()
     assert a.lead() == "waive" and not a.stop.called
 
 
-def test_a_blocked_leader_logs_once_asks_less_often_and_recovers_as_a_follower(caplog):
+def test_leader_that_lacks_the_needed_code_logs_once_and_stays_blocked_until_it_steps_down(caplog):
     a = Replica("grant* | t revoke")
     assert [a.at(ms).lead() for ms in (0, 2_000, 2_100)] == ["", "block", "block"]
     assert (a.sealer.due, len(caplog.records), a.replica_status.statuses[0]) == (START + 2_600_000, 1, Status.BLOCKED)

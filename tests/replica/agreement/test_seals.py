@@ -20,7 +20,7 @@ def summed(*checksums, seed=0):
     return crc32(array("I", checksums), seed)
 
 
-def test_malformed_seals_and_seals_of_later_indexes_are_ignored(core):
+def test_checksum_entry_is_ignored_if_it_is_malformed_or_covers_an_index_not_before_its_own(core):
     log = Replica("| grant seal:2 seal:2").log
     for payload in (b"", b"\6" + Seal(Act.SEAL, OWN).encode()[1:]):
         log.append(1, SEAL, payload)
@@ -29,12 +29,12 @@ def test_malformed_seals_and_seals_of_later_indexes_are_ignored(core):
     assert not core.may_change(SEAL, b"")
 
 
-def test_a_second_revocation_reserves_no_further_entries():
+def test_permission_to_answer_early_ends_at_its_first_revocation_not_at_a_second_one():
     assert Replica("grant t revoke t revoke").seals.grant == (OWN, 1, 3)
     assert Replica().write("t revoke", commits=False).seals.newest_grant() == (OWN, 1, 3)
 
 
-def test_an_older_snapshot_revives_neither_a_grant_nor_a_waived_seal():
+def test_loading_an_older_snapshot_restores_neither_outdated_permissions_nor_discarded_checksums():
     a = Replica("grant t")
     saved = a.verifier.plain()
     a.write("seal:2 waive t seal:5 grant* seal:1").verifier.update()
@@ -46,12 +46,12 @@ def test_an_older_snapshot_revives_neither_a_grant_nor_a_waived_seal():
     assert [seal.sums.index for seal in a.seals.pending] == [a.seals.sealed] == [5]
 
 
-def test_seal_that_does_not_advance_the_sealed_index_is_ignored():
+def test_checksum_entry_is_ignored_if_an_earlier_one_already_covers_its_index():
     a = Replica("grant t t").write("seal:3").write("seal:3* seal:2*", (1, 1)).apply()
     assert (a.trail.verified, a.seals.sealed, a.verifier.needed_code) == (3, 3, None)
 
 
-def test_grants_recorded_in_a_snapshot_count_even_if_the_log_lacks_them():
+def test_permission_to_answer_early_is_restored_from_a_snapshot_even_if_the_log_lacks_it():
     a = Replica("grant | t").write("grant", commits=False)
     a.agreement.loaded(1, Replica("grant | t grant grant*").verifier.plain())
     assert a.seals.newest_grant() == (OTHER, 4, NEVER) and a.trail.proof == 2
@@ -59,7 +59,7 @@ def test_grants_recorded_in_a_snapshot_count_even_if_the_log_lacks_them():
 
 
 @cases("jobs", [[(5, 4)], [(2, 2), (3, 2), (4, 4), (5, 4)], [(3, 2), (5, 4)]])
-def test_trail_claim_ends_at_the_last_state_change_for_any_split_into_jobs(core, jobs):
+def test_claimed_checksums_end_at_the_last_state_change_however_the_entries_are_batched(core, jobs):
     trail = core.Trail(True)
     trail.begin(1)
     for last, changed in jobs:
@@ -69,7 +69,7 @@ def test_trail_claim_ends_at_the_last_state_change_for_any_split_into_jobs(core,
 
 
 @cases(("sealed", "seed"), [(7, 7), (-1, 0)])
-def test_trail_checksums_continue_from_an_accepted_seal_and_drop_earlier_digests(sealed, seed):
+def test_running_checksums_continue_from_the_agreed_values_once_those_are_accepted(sealed, seed):
     trail = Replica("grant | t t n").apply(digest=5).apply().apply().trail
     trail.accept(2, sealed, sealed)
     assert trail.sums_at(3) == (3, summed(3, seed=seed), summed(4, seed=seed), -1) and not trail.digests
@@ -78,13 +78,13 @@ def test_trail_checksums_continue_from_an_accepted_seal_and_drop_earlier_digests
 
 
 @cases(("on_disk", "results"), [(1, summed(2)), (2, -1)])
-def test_checksums_are_unknown_for_entries_already_on_disk_and_for_stable_result_order(on_disk, results):
+def test_result_checksum_is_unknown_for_entries_that_an_on_disk_machine_had_already_applied(on_disk, results):
     a = Replica("grant t", FIXED, on_disk=on_disk)
     assert a.trail.sums_at(2) == (2, results, -1, -1) and not a.trail.plain()[6]
 
 
 @cases(("saved_by", "code", "orders"), [(OWN, OWN, [3]), (FIXED, OWN, [0]), (OWN, FIXED, [])])
-def test_trail_keeps_an_order_checksum_per_entry_unless_transitions_are_stable(saved_by, code, orders):
+def test_result_order_checksums_are_saved_per_entry_unless_the_machine_has_stable_transitions(saved_by, code, orders):
     trail = Replica(code=code).trail
     trail.load(2, Replica("grant t", saved_by).trail.plain())
     assert [*array("I", trail.plain()[6])] == orders

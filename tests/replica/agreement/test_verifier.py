@@ -19,7 +19,7 @@ EXECUTES = {"raft.role": LEADER, "verifier.executes_in_term": 1}
 # -- the state -------------------------------------------------------------------------------------------------------
 
 
-def test_only_a_proven_state_has_a_checkpoint():
+def test_verifier_allows_a_checkpoint_only_if_the_states_outcomes_are_verified():
     assert Replica("revoke t").verifier.checkpoint() is Replica("t").verifier.checkpoint() is None
     assert Replica("grant t seal:2").verifier.checkpoint()[5] == 2
 
@@ -31,7 +31,7 @@ def test_loading_a_snapshot_discards_recorded_outcomes_only_on_a_diverged_replic
     assert a.replay.forget_outcomes.called == differs
 
 
-def test_loading_an_earlier_state_discards_the_checkpoints_verification_data():
+def test_loading_an_earlier_state_forgets_which_code_executed_the_later_entries():
     a = Replica("|", stored="n grant t seal:3 t")
     a.raft.commit = 5
     a.agreement.loaded(3, Replica("n grant t", code=OTHER).verifier.plain())
@@ -49,23 +49,23 @@ def test_on_disk_state_ahead_of_the_snapshot_has_unknown_outcomes_but_is_not_div
 
 
 @cases(("log", "proven"), [("grant t", 2), ("grant t revoke t t", 3), ("revoke t t t seal:3", 3)])
-def test_a_state_is_proven_up_to_its_first_entry_without_grant_or_seal(log, proven):
+def test_proven_index_stops_before_the_first_entry_whose_outcome_is_not_yet_final(log, proven):
     assert Replica(log).verifier.proven() == proven
 
 
 @cases(("log", "proven"), [("revoke n t seal:3 grant t", 3), ("grant t revoke t", 3), ("grant t", 1)])
-def test_divergence_unproves_the_entries_that_only_a_grant_covered(log, proven):
+def test_divergence_lowers_the_proven_index_to_exclude_entries_without_agreed_checksums(log, proven):
     assert Replica(log).differ().verifier.proven() == proven
 
 
 @cases(("log", "recorded", "is_own"), [("grant t t", 2, True), ("grant t t", 3, False), ("revoke t t", 2, False)])
-def test_shown_returns_the_recorded_checksums_or_those_of_a_later_proven_state(log, recorded, is_own):
+def test_verifier_shown_returns_the_checksums_of_the_latest_state_that_callers_may_have_seen(log, recorded, is_own):
     a = Replica(log)
     a.replay.record.append(1, recorded, 0, array("I"), CLAIM.pack(recorded, 7, 7, 7, 0))
     assert a.verifier.shown() == (a.trail.sums_at(3) if is_own else (recorded, 7, 7, 7))
 
 
-def test_seal_scan_pauses_behind_a_compacted_log_and_resumes_from_a_loaded_snapshot():
+def test_scan_for_checksum_entries_pauses_at_a_compacted_log_and_resumes_after_a_snapshot_loads():
     a = Replica().write("t revoke n t")
     a.log.compact(3)
     assert a.lead() == "" and (a.seals.scanned, a.verifier.next_change()) == (1, 5)
@@ -87,28 +87,28 @@ def test_seal_scan_pauses_behind_a_compacted_log_and_resumes_from_a_loaded_snaps
         ("grant | waive", {}, [Status.UNSEALED, Status.WAITING]),
     ],
 )
-def test_replica_status_shows_whether_the_state_is_waiting_unsealed_or_verifying(log, facts, statuses):
+def test_replica_status_shows_when_execution_or_answers_are_waiting_for_agreed_checksums(log, facts, statuses):
     (a := Replica(log).given(facts)).verifier.update()
     assert [*a.replica_status.statuses] == [*statuses, Status.SERVING]
 
 
 @cases(("log", "act", "is_touched"), [("grant", "t", False), ("grant", "revoke", True), ("revoke", "grant", True)])
-def test_verifier_update_wakes_the_replica_unless_the_grant_is_unchanged(log, act, is_touched):
+def test_verifier_update_wakes_the_replica_only_if_its_permission_to_answer_early_changed(log, act, is_touched):
     (a := Replica(log).write(act).given({"context.touch": None})).verifier.update()
     assert a.context.touch.called == is_touched
 
 
 @cases(("options", "is_saved"), [({}, True), ({"code": FIXED}, False), ({"snapshot_entries": 0}, False)])
-def test_the_state_before_the_first_seal_is_saved_for_other_code(options, is_saved):
+def test_snapshot_is_requested_when_outcome_agreement_begins_in_a_group_with_earlier_writes(options, is_saved):
     assert Replica("t grant", **options).compaction.pin.called == is_saved
 
 
-def test_outvoted_replica_counts_as_diverged_once_seals_begin():
+def test_replica_whose_digest_lost_an_earlier_vote_is_marked_diverged_when_outcome_agreement_begins():
     a = Replica("t | grant").given({Status.OUTVOTED: True})
     assert a.apply().verifier.needed_code == OWN and not a.verifier.is_proven
 
 
-def test_waiver_is_not_applied_again_to_a_state_that_is_sealed_beyond_it():
+def test_loading_a_snapshot_taken_after_changed_outcomes_were_accepted_does_not_discard_outcomes_again():
     a = Replica("grant t waive seal:3")
     a.agreement.loaded(4, a.verifier.plain())
     a.replay.forget_outcomes.assert_called_once_with(3)
@@ -136,7 +136,7 @@ TRACKS = {"applier.abilities.tracks": True}
         ("seal:2", RESULT, {}, {"seals.waived": 2}, True),
     ],
 )
-def test_seal_mismatch_counts_as_divergence_depending_on_code_settings_and_checksum_kind(
+def test_checksum_mismatch_is_a_divergence_for_other_code_strict_outcomes_or_tracked_state_changes(
     seal, sums, options, facts, differs
 ):
     a = Replica("grant t", **options).given(facts).write(seal, sums).apply()
@@ -155,7 +155,7 @@ def test_seal_mismatch_counts_as_divergence_depending_on_code_settings_and_check
         ("grant", (-1, 5), "seal:2*", DIGEST, 0, False),
     ],
 )
-def test_unproven_state_that_ran_past_the_sealed_digest_of_other_code_is_diverged(
+def test_unverified_state_is_diverged_if_it_has_run_past_a_state_digest_that_other_code_logged(
     first, digests, seal, sums, on_disk, differs
 ):
     a = Replica(f"{first} | t t", on_disk=on_disk).apply(digests[0]).apply(digests[1])
@@ -163,7 +163,7 @@ def test_unproven_state_that_ran_past_the_sealed_digest_of_other_code_is_diverge
 
 
 @cases(("sums", "is_unordered", "warnings"), [((), False, 0), (ORDER, True, 0), ((0, 0, -1), False, 1)])
-def test_identical_code_tolerates_another_result_order_and_warns_once_of_other_results(
+def test_checksum_mismatch_under_identical_code_warns_once_unless_only_the_result_order_differs(
     caplog, sums, is_unordered, warnings
 ):
     a = Replica("grant t t").write("seal:2 seal:3", sums).apply()
@@ -174,7 +174,7 @@ def test_identical_code_tolerates_another_result_order_and_warns_once_of_other_r
     ("seal", "entry", "named"),
     [("seal:3", 0, "an entry from 2 to 3"), ("seal:3*", 2, "entry 2"), ("seal:3*", 3, "entry 3")],
 )
-def test_divergence_names_its_entry_and_blames_nondeterminism_only_for_identical_code(seal, entry, named):
+def test_divergence_message_blames_nondeterminism_only_if_the_code_is_identical(seal, entry, named):
     a = Replica("grant t t", strict_outcomes=1).given({"replay.first_difference": entry})
     own, is_equal = a.write(seal, (1, -1, -1)).apply().divergences.own, "*" not in seal
     assert own.cause.startswith(named) and own.expected == b"\1" + bytes(11)
@@ -183,7 +183,7 @@ def test_divergence_names_its_entry_and_blames_nondeterminism_only_for_identical
 
 
 @cases(("on_disk", "index"), [(1, 2), (5, 5)])
-def test_recorded_divergence_covers_all_entries_of_an_on_disk_state(on_disk, index):
+def test_divergence_of_an_on_disk_machine_is_recorded_at_the_last_index_that_it_has_applied(on_disk, index):
     assert Replica("grant t", on_disk=on_disk).differ().replay.record.diverged == index
 
 
@@ -228,7 +228,7 @@ def test_divergence_is_logged_once_for_a_code_change_but_every_time_for_a_fault(
         ("grant* | t t revoke", EXECUTES | {"applier.on_disk": 2}, 2),
     ],
 )
-def test_execution_limit_follows_the_grants_seals_and_replica_role(log, facts, limit):
+def test_replica_executes_only_up_to_the_index_that_outcome_agreement_allows_for_its_code_and_role(log, facts, limit):
     (a := Replica(log).given(facts)).verifier.update()
     assert a.trail.limit == limit
 
@@ -244,7 +244,7 @@ def test_execution_limit_follows_the_grants_seals_and_replica_role(log, facts, l
         ("revoke t seal:2 t | revoke*", False),
     ],
 )
-def test_state_sealed_by_this_code_is_saved_before_executing_entries_of_other_code(log, is_kept):
+def test_replica_saves_the_state_its_own_code_produced_before_executing_entries_that_other_code_ran(log, is_kept):
     assert Replica(log).compaction.keep.called == is_kept
 
 
@@ -254,7 +254,7 @@ def test_a_state_that_came_from_a_snapshot_is_not_saved_again():
     assert a.trail.verified == 2 and not a.compaction.keep.called
 
 
-def test_uncommitted_revocation_found_at_startup_suspends_the_grant_until_truncated():
+def test_uncommitted_revocation_found_at_startup_suspends_early_answers_until_it_is_truncated():
     a = Replica("|", stored="revoke grant seal:1 revoke").given({"raft.commit": 2}).apply()
     assert not a.verifier.has_grant()
     a.log.truncate(4)
@@ -262,7 +262,7 @@ def test_uncommitted_revocation_found_at_startup_suspends_the_grant_until_trunca
 
 
 @cases(("log", "is_proven"), [("grant t", True), ("revoke t", False)])
-def test_a_state_that_was_saved_before_its_seal_loads_unproven(log, is_proven):
+def test_state_saved_before_its_outcomes_were_final_is_still_unverified_after_loading(log, is_proven):
     a = Replica("|")
     a.verifier.load(2, Replica(log).verifier.plain())
     assert a.verifier.is_proven == is_proven

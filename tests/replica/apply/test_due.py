@@ -37,7 +37,7 @@ def test_a_numpy_deadline_expires_once_and_on_time(core, kind):
     check_expires_once_on_time(core, lambda deadline: convert(math.ceil(deadline) if "int" in kind else deadline))
 
 
-def test_a_deadline_is_rounded_up(core):
+def test_fractional_deadline_from_due_is_rounded_up_to_a_whole_microsecond(core):
     world = World(core, machine=expiring_as(lambda _: 10**9 + 0.25))
     world.result(world.propose(leader := world.elect(), 1))
     assert world.driver(leader).applier.ticks.deadline[1] == 10**9 + 1

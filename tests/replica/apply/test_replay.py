@@ -96,7 +96,7 @@ def test_replay_with_different_outcomes_stops_the_replica_before_any_read_or_sna
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("edited", [Stricter, StricterBatches])
 @pytest.mark.parametrize("id", IDS)
-def test_a_replay_that_differs_from_a_seal_is_neither_served_nor_saved(core: Any, id: str, edited: Any) -> None:
+def test_replayed_state_that_differs_from_the_agreed_checksums_is_neither_served_nor_saved(core: Any, id: str, edited: Any) -> None:
     world = added(core, 1, 500, 2)
     index = world.raft(id).log.find(TRANSITION, 1) + 1
     world.until(lambda: world.raft(id).log.kind_at(world.driver(id).applied) == SEAL)
@@ -208,7 +208,7 @@ def test_on_disk_machine_restarted_alone_does_not_serve_an_older_state(core: Any
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("seed", range(6))
-def test_outcome_record_truncated_by_a_power_loss_makes_stale_reads_need_a_leader(core: Any, seed: int) -> None:
+def test_stale_reads_need_a_leader_after_a_power_loss_truncates_the_file_of_recorded_outcomes(core: Any, seed: int) -> None:
     world, chance = added(core, 1), random.Random(seed)
     file = file_of(world, "n1")
     early = len(file.data)
@@ -225,7 +225,7 @@ def test_outcome_record_truncated_by_a_power_loss_makes_stale_reads_need_a_leade
 
 
 @pytest.mark.slow
-def test_outcome_record_that_missed_a_process_run_makes_stale_reads_need_a_leader(core: Any) -> None:
+def test_stale_reads_need_a_leader_if_the_previous_run_did_not_update_the_file_of_recorded_outcomes(core: Any) -> None:
     """This happens after running an earlier release, which does not write the record."""
     world = added(core, 1)
     world.nodes.pop("n1").close()
@@ -240,7 +240,7 @@ def test_outcome_record_that_missed_a_process_run_makes_stale_reads_need_a_leade
 
 
 @pytest.mark.slow_cases
-def test_outcome_record_from_another_log_is_discarded(core: Any) -> None:
+def test_file_of_recorded_outcomes_is_discarded_if_it_belongs_to_another_log(core: Any) -> None:
     world, other = added(core, 1, 2), added(core, 7, 8)
     file_of(world, "n1").replace(file_of(other, "n1").read(), True)
     world.restart("n1")
@@ -256,7 +256,7 @@ def _value(chance: random.Random, depth: int = 3) -> Any:
     return chance.choice(scalars)
 
 
-def test_both_cores_compute_the_same_checksums(both_cores: Any) -> None:
+def test_compiled_and_interpreted_cores_compute_the_same_checksums(both_cores: Any) -> None:
     chance, circle = random.Random(1), list[Any]()
     circle += [circle, circle]
     for value in [circle, *(_value(chance) for _ in range(2_000))]:
@@ -334,7 +334,7 @@ class Quiet:
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("edit", [{"factor": 2}, {"on_tick": 2}])
 @pytest.mark.usefixtures("protocol_2")
-def test_replay_stops_if_a_tracked_machines_state_changes_differ(core: Any, edit: dict[str, int]) -> None:
+def test_replay_stops_if_a_change_tracking_machine_changes_its_state_differently_than_before(core: Any, edit: dict[str, int]) -> None:
     world = added(core, 5, machine=Quiet)
     world.machine = lambda: Quiet(**edit)
     alone(world, "n1")
@@ -344,7 +344,7 @@ def test_replay_stops_if_a_tracked_machines_state_changes_differ(core: Any, edit
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("edit", [{"factor": 2}, {"on_tick": 2}])
-def test_replica_diverges_if_a_tracked_machines_state_changes_differ_from_the_seal(
+def test_replica_diverges_if_its_tracked_state_changes_differ_from_the_agreed_checksums(
     core: Any, edit: dict[str, int]
 ) -> None:
     world = added(core, 5, machine=Quiet)
@@ -354,7 +354,7 @@ def test_replica_diverges_if_a_tracked_machines_state_changes_differ_from_the_se
         world.result(world.read("n1", consistency=STALE))
 
 
-def test_the_first_snapshot_of_a_tracked_machine_pins_its_initial_state(core: Any) -> None:
+def test_change_tracking_machine_keeps_its_original_initial_state_after_that_default_is_edited(core: Any) -> None:
     world = added(core, 5, machine=Quiet)
     assert all(world.raft(id).log.base_index == world.raft(id).snapshot_index > 0 for id in IDS)
     world.machine = lambda: Quiet(1_000)
@@ -363,7 +363,7 @@ def test_the_first_snapshot_of_a_tracked_machine_pins_its_initial_state(core: An
 
 
 @pytest.mark.slow_cases
-def test_divergence_of_a_tracked_machine_is_detected_at_the_next_write_or_election(core: Any, has_seals: bool) -> None:
+def test_divergence_of_a_change_tracking_machine_is_detected_at_the_next_write_or_election(core: Any, has_seals: bool) -> None:
     world = added(core, 5, machine=Quiet)
     leader = world.elect()
     wrong, successor = (id for id in IDS if id != leader)
@@ -375,7 +375,7 @@ def test_divergence_of_a_tracked_machine_is_detected_at_the_next_write_or_electi
     world.until(lambda: world.driver(wrong).diverged is not None, 2_000)
 
 
-def test_error_names_its_entry_even_if_the_log_has_been_compacted_up_to_that_entry() -> None:
+def test_machine_failed_error_names_the_entry_index_even_if_that_entry_was_compacted() -> None:
     # A diverged replica may store another member's snapshot while its own state machine is still applying an entry.
     python = load("python")
     driver = added(python, 1).driver("n1")

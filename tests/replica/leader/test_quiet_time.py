@@ -77,7 +77,7 @@ EVENTS = {
 @pytest.mark.parametrize("has_timer", [True, False])
 @pytest.mark.parametrize("event", EVENTS)
 @pytest.mark.slow
-def test_logged_time_loses_only_the_leaderless_period_after_an_idle_spell(event, has_timer):
+def test_logged_time_falls_under_15_seconds_behind_if_an_idle_group_restarts_or_changes_leader(event, has_timer):
     assert 0 <= lost_by(EVENTS[event], has_timer=has_timer) < 15
 
 
@@ -98,7 +98,7 @@ def test_a_single_node_logs_the_time_when_it_stops():
 
 
 @pytest.mark.slow
-def test_a_crash_of_all_nodes_delays_a_timer_by_the_outage_and_minutes():
+def test_crash_of_all_nodes_delays_a_timer_by_at_most_the_outage_plus_200_seconds():
     assert 3600 <= lost_by(lose_power, has_timer=True) < 3600 + 200
 
 

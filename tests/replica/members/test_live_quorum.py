@@ -38,7 +38,7 @@ def test_a_refused_change_is_not_made_when_the_dead_voter_returns(three):
 
 
 @pytest.mark.slow
-def test_a_voter_that_waits_on_a_new_volume_counts_as_dead(three):
+def test_voter_waiting_to_rejoin_on_an_empty_volume_does_not_count_toward_the_working_quorum(three):
     three.replace_volume("n3", bootstrap=False, auto_join=False, join=True)
     with pytest.raises(InvalidArgument, match="no working quorum: n3"):
         three.client().change_members("remove", "n2", timeout=30)

@@ -107,7 +107,7 @@ def test_join_and_renew_wait_while_a_membership_change_is_in_progress(leader, ch
 
 
 @pytest.mark.parametrize("id", ["c", "l"])
-def test_join_replaces_a_members_directory_only_after_three_silent_election_timeouts(leader, id):
+def test_node_with_a_new_data_directory_replaces_a_member_only_after_three_silent_election_timeouts(leader, id):
     for leader.alone, state in (
         (TIMEOUT - 1, JoinState.TAKEN),
         (TIMEOUT, JoinState.WAITING),
@@ -121,7 +121,7 @@ def test_join_replaces_a_members_directory_only_after_three_silent_election_time
 
 
 @pytest.mark.parametrize(("id", "alone"), [("l", 0), ("c", TIMEOUT)])
-def test_first_directory_is_recorded_immediately_for_a_learner_but_later_for_a_voter(leader, id, alone):
+def test_members_first_data_directory_id_is_recorded_at_once_for_a_learner_but_later_for_a_voter(leader, id, alone):
     leader.configure(directory_ids={})
     assert leader.join("c") == JoinState.TAKEN and not leader.begun
     leader.alone = alone
@@ -137,12 +137,12 @@ def test_join_removes_the_old_member_only_if_the_responsive_others_form_a_quorum
     assert leader.join("c") == JoinState.WAITING and bool(leader.begun) == is_removed
 
 
-def test_a_learner_that_was_to_become_a_voter_is_replaced_by_a_voter(leader):
+def test_replacement_for_a_learner_that_awaited_promotion_is_to_be_added_as_a_voter(leader):
     leader.configure(joining=["l"])
     assert plan(leader.configuration, "vacate", ["l"]).departed == {"l": b"add"}
 
 
-def test_a_node_with_the_recorded_directory_is_admitted(leader):
+def test_join_admits_a_member_whose_data_directory_id_matches_the_recorded_one(leader):
     assert leader.join("c", DIRECTORIES["c"]) == JoinState.ADMITTED and not leader.begun
 
 
@@ -155,12 +155,12 @@ def test_renew_requires_exactly_one_existing_member(leader, ids, text):
         leader.ask("renew", *ids)
 
 
-def test_the_leader_and_a_member_without_a_directory_need_no_renewal(leader):
+def test_renew_changes_nothing_for_the_leader_or_a_member_without_a_recorded_data_directory(leader):
     leader.configure(directory_ids={"a": DIRECTORIES["a"]})
     assert leader.renew("a") == leader.renew("c") == OK and not leader.begun
 
 
-def test_a_member_that_answers_after_the_request_is_not_renewed(leader):
+def test_renew_does_not_replace_a_member_that_turns_out_to_be_alive(leader):
     assert [leader.renew("c"), leader.renew("c", 1, silent="")] == [MOVED, OK] and not leader.begun
 
 
@@ -182,7 +182,7 @@ def test_renew_restarts_its_silence_timer_in_a_new_term_or_after_a_gap_in_reques
     assert leader.renew("c", pause) == MOVED and not leader.begun
 
 
-def test_renew_adds_a_vacated_id_again_only_for_the_current_configuration_index(leader):
+def test_renew_adds_a_replaced_member_back_only_if_the_request_has_the_current_configuration_index(leader):
     leader.configure(departed={"d": b"learn", "e": b"removed"})
     assert leader.renew("d", index=INDEX - 1) == MOVED and not leader.begun
     assert leader.renew("d") == MOVED
@@ -213,7 +213,7 @@ def test_a_change_for_an_earlier_configuration_is_refused(leader):
     assert leader.ask("remove", "c", index=INDEX - 1)[0] == MOVED and not leader.begun
 
 
-def test_known_request_accepts_only_current_and_former_members(leader):
+def test_admin_request_known_succeeds_only_for_ids_of_current_or_former_members(leader):
     leader.configure(departed={"d": b"removed"})
     assert leader.ask("known", "l", "d")[0] == OK
     with pytest.raises(InvalidArgument, match="not a member"):
@@ -252,13 +252,13 @@ def test_too_many_waiting_membership_changes_raise_overloaded(leader, monkeypatc
         leader.ask("remove", "c")
 
 
-def test_change_records_an_empty_cluster_id_before_the_cluster_has_an_id(leader):
+def test_membership_change_records_an_empty_cluster_id_before_the_cluster_has_an_id(leader):
     leader.context.node.cluster_identity.id = None
     leader.ask("remove", "c")
     assert leader.begun[0].cluster_id == b""
 
 
-def test_without_a_cluster_identity_a_change_keeps_the_recorded_id(leader):
+def test_membership_change_keeps_the_recorded_cluster_id_if_the_node_has_no_cluster_identity(leader):
     leader.context.node = NodeView()
     leader.membership = Membership(leader.context, ())
     leader.configure(cluster_id=b"k" * 16)

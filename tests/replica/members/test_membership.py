@@ -31,7 +31,7 @@ def group(core: Any, **changes: Any) -> Any:
         ("remove", ["stranger"], ["a", "b", "w"], ["l"], [], ["w"]),
     ],
 )
-def test_a_plan_changes_what_the_action_says_and_nothing_else(
+def test_plan_returns_a_configuration_in_which_only_the_named_members_change_roles(
     core: Any,
     action: str,
     members: list[str],

@@ -96,7 +96,7 @@ def test_a_slow_commit_logs_a_forwarded_transition_once(core):
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize(("fixed_us", "each_us", "least", "most"), [(2_000, 1, 200, 1_024), (0, 2_000, 1, 8)])
-def test_batches_are_large_only_if_their_cost_is_per_batch_rather_than_per_transition(
+def test_batches_grow_large_only_if_apply_batch_has_a_fixed_cost_rather_than_one_per_transition(
     core, fixed_us, each_us, least, most
 ):
     class Database(Counter):
@@ -170,7 +170,7 @@ def test_queries_over_the_byte_limit_fail_with_overloaded_until_earlier_queries_
         assert [isinstance(each.exception(0), Overloaded) for each in calls] == [False, False, True]
 
 
-def test_calls_and_events_are_bounded_in_bytes(core):
+def test_queued_calls_are_refused_and_queued_events_dropped_beyond_their_byte_limits(core):
     calls = core.Calls(int, int, int)
     assert [calls.admit(40 << 20, 100, 64 << 20) for _ in range(3)] == [True, True, False]
     calls.end_sleep()

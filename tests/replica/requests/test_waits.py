@@ -15,7 +15,7 @@ class Awaited(Counter):
 
 
 @pytest.mark.parametrize("has_seen", ["nothing", "the write", "this state"])
-def test_wait_on_an_isolated_replica_shares_a_parked_query_only_if_the_caller_saw_that_state(core, has_seen):
+def test_isolated_replica_answers_a_wait_with_not_yet_only_if_the_caller_last_saw_that_same_state(core, has_seen):
     def wait(seen):
         future = Future()
         caller = LocalCaller(future, world.now + 200_000)  # Less than an election timeout, so it keeps its leader.

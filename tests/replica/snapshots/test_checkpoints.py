@@ -138,7 +138,7 @@ def test_edited_code_resumes_from_the_checkpoints_of_killed_nodes(fleet, reads_n
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("kind", "snapshots"), [(Account, False), (Doubling, True)])
-def test_only_edited_code_takes_a_snapshot_at_startup_and_losing_the_row_file_is_safe(fleet, kind, snapshots):
+def test_restart_takes_a_new_snapshot_only_if_the_code_was_edited(fleet, kind, snapshots):
     before = fleet.raft(fleet.one).snapshot_index
     fleet.start(kind, *IDS)
     fleet.run(500)
@@ -151,7 +151,7 @@ def test_only_edited_code_takes_a_snapshot_at_startup_and_losing_the_row_file_is
 
 
 @pytest.mark.slow
-def test_leader_stopping_before_its_seal_commits_checkpoints_the_unsealed_state(fleet, reads_no_rows):
+def test_leader_shutdown_writes_a_checkpoint_even_if_its_outcome_checksums_are_not_yet_committed(fleet, reads_no_rows):
     fleet.stop(fleet.one)
     (other,), pending = set(fleet.followers) - {fleet.one}, fleet.propose(fleet.first, ADD)
     fleet.until(lambda: fleet.has(Status.UNSEALED, fleet.first))
@@ -197,7 +197,7 @@ def test_a_checkpoint_of_a_diverged_state_is_ignored(fleet):
 
 
 @pytest.mark.slow
-def test_a_checkpoint_does_not_hide_that_a_skipped_entry_was_executed(fleet):
+def test_replica_that_executed_an_entry_that_the_others_skipped_cannot_resume_from_its_checkpoint(fleet):
     assert fleet.resumes()
     index = fleet.driver(fleet.one).applied
     for id in set(IDS) - {fleet.one}:

@@ -47,7 +47,7 @@ def write(world, count):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("state", "interval"), [(10, 10_000), (30_000, 30_000), (60_000, 40_000), (100_000, 50_000)])
-def test_snapshot_is_due_when_the_log_reaches_a_small_states_size_or_half_a_large_states(core, state, interval):
+def test_log_size_that_triggers_a_snapshot_grows_with_the_size_of_the_state(core, state, interval):
     world = World(core, settings=DEFAULT, machine=lambda: Streaming(lambda: [bytes(state)]))
     count, largest = write(world, 200)
     assert 3 <= count <= 1 + 210_000 // interval
@@ -56,7 +56,7 @@ def test_snapshot_is_due_when_the_log_reaches_a_small_states_size_or_half_a_larg
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize(("every", "count"), [(0, 0), (30, 3), (10_000, 0)])
-def test_explicit_snapshot_entries_counts_entries_whatever_their_size(core, every, count):
+def test_snapshot_entries_setting_triggers_snapshots_by_entry_count_instead_of_log_size(core, every, count):
     settings = replace(DEFAULT, snapshot_entries=every)
     world = World(core, settings=settings, machine=lambda: Streaming(lambda: [bytes(100_000)]))
     assert write(world, 100)[0] == count

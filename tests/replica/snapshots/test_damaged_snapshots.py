@@ -63,7 +63,7 @@ def test_patch_request_that_hits_damage_is_refused_and_triggers_a_file_check(err
     assert context.damage.is_suspected == context.touch.called == (error is StateDamaged)
 
 
-def test_a_patch_is_given_up_if_a_later_row_is_damaged():
+def test_member_abandons_sending_its_changed_rows_if_one_of_them_is_damaged():
     context, patch = Mock(settings=Settings(), damage=Damage(GROUP, int)), Mock(is_refused=False)
     PatchSource(context, Mock(), store_of(OLD), Mock(), Mock())._end_step(patch, StateDamaged("a bad row"))
     assert patch.is_refused and context.damage.is_suspected
@@ -76,7 +76,7 @@ def test_a_log_that_damage_has_emptied_does_not_count_as_a_group_without_data(re
 
 
 @cases("is_damaged", [False, True])
-def test_checkpoint_is_not_enough_at_shutdown_if_the_snapshot_is_damaged(is_damaged):
+def test_shutdown_requires_a_new_snapshot_instead_of_a_checkpoint_if_the_stored_snapshot_is_damaged(is_damaged):
     compaction = Mock(_store=Mock(is_damaged=is_damaged), _raft=Mock(snapshot_index=5), _pinned_index=0)
     compaction._replay.record.diverged = 0
     assert Compaction._ends_with_checkpoint(compaction) == (not is_damaged)
@@ -93,7 +93,7 @@ def test_checkpoint_is_not_enough_at_shutdown_if_the_snapshot_is_damaged(is_dama
         (6, {"_may_begin_snapshot.return_value": False}, False),
     ],
 )
-def test_captured_state_is_saved_only_if_still_allowed_and_better_than_the_stored_snapshot(index, facts, is_kept):
+def test_captured_state_becomes_a_snapshot_only_if_the_stored_one_is_older_or_damaged(index, facts, is_kept):
     compaction = Mock(_store=store_of(OLD), _raft=Mock(snapshot_index=OLD.index), **facts)
     Compaction._end_capture(compaction, index, 1, 0, iter([b"state"]))
     assert (compaction._store.making is not None) == is_kept

@@ -144,7 +144,7 @@ def test_the_file_of_keyed_objects_is_rewritten_before_the_erasure_is_complete(k
 
 
 @pytest.mark.slow
-def test_an_erasure_names_the_reader_that_prevents_the_rewrite(keyed):
+def test_erasure_reports_that_an_open_snapshot_or_export_blocks_rewriting_the_object_file(keyed):
     reader = keyed.machines[keyed.first].store.file.open_reader()
     answers = keyed.answers(keyed.driver(keyed.first).applied, count=3)
     reader.close()
@@ -158,7 +158,7 @@ def test_a_witness_erases_its_log(keyed):
 
 
 @pytest.mark.slow
-def test_the_check_before_an_erasure_changes_nothing(single):
+def test_erasure_precheck_deletes_no_log_entry_or_snapshot_piece(single):
     single.move(SECRET)
     before = single.stored("piece") | single.stored("log")
     assert single.answer(0) is None

@@ -55,7 +55,7 @@ def test_a_killed_node_replays_for_two_seconds_at_most(core):
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("cost", [{"capture_ms": 500}, {"stream_ms": 500}])
-def test_a_slow_snapshot_is_due_after_eight_times_its_duration(core, cost):
+def test_next_snapshot_is_due_once_replay_would_take_eight_times_as_long_as_a_slow_snapshot(core, cost):
     world = lone_node(core, entry_ms=100, **cost)
     write(world, 110)
     assert world.captured == [20, 61, 102]  # Just over 4 s each, with the time for its bytes.
@@ -63,7 +63,7 @@ def test_a_slow_snapshot_is_due_after_eight_times_its_duration(core, cost):
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize(("every", "count"), [(0, 0), (10_000, 0), (50, 1)])
-def test_explicit_snapshot_entries_counts_entries_whatever_their_time(core, every, count):
+def test_snapshot_entries_setting_triggers_snapshots_by_entry_count_instead_of_replay_time(core, every, count):
     world = lone_node(core, entry_ms=100, snapshot_entries=every)
     write(world, 70)
     assert len(world.captured) == count

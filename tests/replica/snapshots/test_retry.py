@@ -95,7 +95,7 @@ def test_shutdown_makes_one_snapshot_attempt_without_waiting_for_the_backoff(fle
     assert (driver.raft.snapshot_index == driver.applied) == is_saved
 
 
-def test_slow_snapshot_attempt_lengthens_the_backoff_and_a_protocol_upgrade_ends_it():
+def test_backoff_after_a_slow_snapshot_attempt_is_ten_times_its_duration_unless_the_protocol_rises():
     retry = Retry()
     retry.begin_attempt(0, index=7, protocol=3, is_stopping=False)
     retry.pause(5_000_000, is_repeated=False)

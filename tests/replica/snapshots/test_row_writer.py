@@ -97,7 +97,7 @@ def refuse_writes(file, after=0):
 
 
 @pytest.mark.slow_cases
-def test_calls_continue_while_rows_are_written_and_the_checkpoint_counts_only_afterwards(fleet):
+def test_calls_continue_while_a_checkpoints_rows_are_written_in_the_background(fleet):
     before = fleet.checkpoints.index
     index = fleet.freeze()
     assert [fleet.deposit(key) for key in "abc"] == [2, 2, 1]
@@ -175,7 +175,7 @@ def test_out_of_space_raised_by_the_query_itself_is_query_failed(fleet):
 
 
 @pytest.mark.slow
-def test_a_snapshot_waits_for_its_rows_and_calls_do_not(fleet):
+def test_slow_row_write_delays_a_snapshot_but_not_calls(fleet):
     driver = fleet.driver(fleet.first)
     fleet.is_slow = True
     fleet.deposit("a")
@@ -234,7 +234,7 @@ def test_changed_objects_are_encoded_before_the_checkpoint_begins(fleet, monkeyp
     assert changed == [False]
 
 
-def test_a_full_disk_at_any_statement_leaves_the_last_commit(tmp_path):
+def test_full_disk_at_any_sql_statement_leaves_the_row_file_at_its_last_commit(tmp_path):
     for after in count():
         store = Store(RowFile(tmp_path / FILE, lambda: True))
         table = Table(store, "objects")
