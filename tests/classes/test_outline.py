@@ -40,7 +40,9 @@ class Stub(raftplug.Replicated):
         ("Price", 1, "set", "cents", False),
     ],
 )
-def test_proxy_class_matches_the_group_class_only_as_a_subclass_edited_version_or_stub(names, version, methods, attributes, is_related):
+def test_proxy_class_matches_the_group_class_only_as_a_subclass_edited_version_or_stub(
+    names, version, methods, attributes, is_related
+):
     wallet = Outline(["Wallet", "Base"], 1, ["add", "clear"], ["cents"])
     other = Outline(names.split(), version, methods.split(), attributes.split())
     assert wallet.is_related_to(other) == other.is_related_to(wallet) == is_related

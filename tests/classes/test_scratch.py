@@ -81,7 +81,9 @@ def counter(decorate, base=Replicated):
 @each_side
 @each_lock
 @pytest.mark.parametrize("is_keyed", [False, True])
-def test_lock_that_a_decorator_adds_to_the_instance_does_not_become_replicated_state(side, decorator, is_keyed, tmp_path):
+def test_lock_that_a_decorator_adds_to_the_instance_does_not_become_replicated_state(
+    side, decorator, is_keyed, tmp_path
+):
     kind = counter(side(decorator))
     running, restarted = (Driven(kind, tmp_path / name if is_keyed else None) for name in "ab")
     for replica in (running, restarted):

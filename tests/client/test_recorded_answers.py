@@ -7,7 +7,9 @@ from raftplug.outcomes import executed_as, may_take_effect, was_executed
 
 
 @pytest.mark.parametrize(("answer", "after_another_step"), [(False, None), (True, True)])
-def test_error_inside_may_take_effect_changes_was_executed_from_false_to_none_but_keeps_true(answer, after_another_step):
+def test_error_inside_may_take_effect_changes_was_executed_from_false_to_none_but_keeps_true(
+    answer, after_another_step
+):
     with pytest.raises(KeyError) as raised, executed_as(answer):
         raise KeyError("a plugin's error")
     assert was_executed(raised.value) is answer

@@ -354,7 +354,9 @@ def test_session_expiry_raises_outcome_unknown_if_a_restarted_node_may_also_have
 
 
 @pytest.mark.parametrize(("name", "sequence", "sent"), [(None, None, [("close", [SESSION])]), ("job", 1, [])])
-def test_release_session_sends_a_close_request_for_an_anonymous_session_but_not_a_named_one(name, sequence, sent) -> None:
+def test_release_session_sends_a_close_request_for_an_anonymous_session_but_not_a_named_one(
+    name, sequence, sent
+) -> None:
     wire = Wire(name=name)
     wire.proposed(sequence=sequence)
     wire.requester.close()

@@ -51,7 +51,9 @@ def test_each_group_reports_journal_corruption_until_it_is_repaired(storage):
 
 
 @pytest.mark.parametrize(("slot", "is_replaced"), [(1, True), (2, False), (None, False)])
-def test_journal_repair_reports_a_lost_snapshot_to_its_replica_only_if_it_is_the_current_one(storage, slot, is_replaced):
+def test_journal_repair_reports_a_lost_snapshot_to_its_replica_only_if_it_is_the_current_one(
+    storage, slot, is_replaced
+):
     storage.lost_slots = [("removed", 1), ("a", 1)]
     driver, mark_ready = replica(slot=slot), Mock()
     JournalRepair(storage, {"a": driver}, mark_ready).step()

@@ -626,7 +626,7 @@ def test_scenarios_and_regression_tests_cover_every_branch_of_the_raft_module(tm
     here = Path(__file__).parent
     files = [str(here / name) for name in ("test_scenarios.py", "test_known_bugs.py", "test_lockstep.py")]
     files.append(
-        f"{here.parent}/node/peers/test_failover.py::test_report_gone_does_not_shorten_the_election_timeout_with_leases"
+        f"{here.parent}/node/peers/test_failover.py::test_reporting_the_leader_as_gone_does_not_shorten_the_election_timeout_with_leases"
     )
     chosen = "not cython and not bytes and not branch and not is_the_same and not by_logged_time"
     coverage = [sys.executable, "-m", "coverage"]

@@ -83,7 +83,9 @@ def test_replay_ignores_result_order_if_the_code_is_the_same_or_the_archive_mark
         ({"results": -1}, {"tracks": True}, 10, False),
     ],
 )
-def test_replay_with_different_code_is_confirmed_only_by_a_state_digest_or_tracked_state_changes(sums, own, target, is_shown):
+def test_replay_with_different_code_is_confirmed_only_by_a_state_digest_or_tracked_state_changes(
+    sums, own, target, is_shown
+):
     check = advance(begun(seal(10, OTHER, **sums), target=target), **own)
     assert (check.doubt is None, check.confirmed, check.own_seal) == (is_shown, target if is_shown else FIRST, FIRST)
 

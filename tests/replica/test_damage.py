@@ -244,6 +244,8 @@ def test_recurring_damage_is_repaired_with_backoff(group):
     ("index", "is_edit", "count", "overruled"),
     [(5, False, 2, True), (6, False, 2, False), (5, True, 2, False), (5, False, 1, False)],
 )
-def test_agreed_outcome_is_overruled_only_if_withdrawn_and_disputed_by_a_majority_with_the_same_code(index, is_edit, count, overruled):
+def test_agreed_outcome_is_overruled_only_if_withdrawn_and_disputed_by_a_majority_with_the_same_code(
+    index, is_edit, count, overruled
+):
     divergences = [Divergence(id, index, bytes(12), b"", "", is_edit) for id in range(count)]
     assert is_overruled(divergences, voters=3, retracted=5) == overruled

@@ -128,7 +128,9 @@ def test_fatal_entry_in_a_batch_is_identified_exactly_at_the_next_start(core: An
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("machine", [Fragile, FragileCounter, FragileBatches])
-def test_skipped_write_raises_transition_failed_to_its_client_and_stays_skipped_after_restarts(core: Any, machine: Any) -> None:
+def test_skipped_write_raises_transition_failed_to_its_client_and_stays_skipped_after_restarts(
+    core: Any, machine: Any
+) -> None:
     world = Mortal(core, machine)
     client = world.client()
     world.result(world.ask(client, {"add": 1}))

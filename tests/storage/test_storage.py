@@ -1036,7 +1036,9 @@ def test_kill_9_of_a_writing_process_loses_no_acknowledged_commit(real_disk: Dis
 
 @pytest.mark.slow
 @pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGCONT], ids=["killed", "closed"])
-def test_startup_rewrites_the_previous_runs_journal_files_in_case_they_were_not_synced(real_disk: Disk, how: int) -> None:
+def test_startup_rewrites_the_previous_runs_journal_files_in_case_they_were_not_synced(
+    real_disk: Disk, how: int
+) -> None:
     """After a failed sync, data that can be read may still be missing from the disk."""
     real_disk.found()
     real_disk.close()

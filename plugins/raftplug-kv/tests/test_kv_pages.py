@@ -51,7 +51,9 @@ def read_in_pages(cluster, request, node="n1"):
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("page_bytes", [2000, reads.PAGE_BYTES])
-def test_paged_read_returns_the_same_result_as_one_range_query_and_fetches_at_most_one_extra_row(cluster, answered, monkeypatch, page_bytes):
+def test_paged_read_returns_the_same_result_as_one_range_query_and_fetches_at_most_one_extra_row(
+    cluster, answered, monkeypatch, page_bytes
+):
     monkeypatch.setattr(reads, "PAGE_BYTES", page_bytes)
     monkeypatch.setattr(reads, "_FILTERED_KEYS", 170)
     chance = Random(page_bytes)

@@ -716,7 +716,9 @@ def test_timer_that_inspects_stacks_after_a_reacquisition_does_not_need_a_runnin
 
 
 @pytest.mark.parametrize("case", ["abandoned", "released", "closed", "in use"])
-def test_stacks_are_inspected_after_reacquisition_only_if_the_acquirer_never_released_the_lost_lock(virtual, caplog, case):
+def test_stacks_are_inspected_after_reacquisition_only_if_the_acquirer_never_released_the_lost_lock(
+    virtual, caplog, case
+):
     lock = Lock(virtual.client, "census", ttl=3)
     lock.acquire()
     lock.break_lock()

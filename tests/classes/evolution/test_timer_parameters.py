@@ -173,7 +173,9 @@ def test_edit_is_rejected_if_a_keyword_argument_of_a_pending_timer_would_end_up_
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("logs_schemas", "version"), [(True, 1), (False, 1), (True, 2)])
-def test_rollback_is_rejected_while_a_timer_set_with_reordered_parameters_is_pending(edition, node, logs_schemas, version):
+def test_rollback_is_rejected_while_a_timer_set_with_reordered_parameters_is_pending(
+    edition, node, logs_schemas, version
+):
     node.logs_schemas = logs_schemas
     edited = REORDERED | {"version": version}
     node.restart(edition(**edited))
@@ -191,7 +193,9 @@ def test_new_keyed_version_must_keep_the_parameter_order_of_the_old_init_timers(
 
 
 @pytest.mark.slow
-def test_reordering_parameters_of_a_public_method_is_rejected_for_a_timer_in_an_old_snapshot(edition, node, monkeypatch):
+def test_reordering_parameters_of_a_public_method_is_rejected_for_a_timer_in_an_old_snapshot(
+    edition, node, monkeypatch
+):
     for module in (state, machine):
         monkeypatch.setattr(module, "PARAMETERS", "ignored")
     node.call("a", "public")

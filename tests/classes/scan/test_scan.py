@@ -29,7 +29,9 @@ def load(monkeypatch):
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize(("advice", "refused_on", "body"), [(*key, each) for key in HAZARDS for each in HAZARDS[key]])
-def test_nondeterministic_code_is_rejected_or_only_warns_if_earlier_releases_accepted_it(load, caplog, advice, refused_on, body):
+def test_nondeterministic_code_is_rejected_or_only_warns_if_earlier_releases_accepted_it(
+    load, caplog, advice, refused_on, body
+):
     finding = rf"shop\.py:\d+: .*{advice}"
     if sys.version_info.minor in refused_on:
         with pytest.raises(errors.UnsafeCode, match=finding):
@@ -107,7 +109,9 @@ def with_table(value):
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("key", [object(), (1, object()), sys], ids=["object", "tuple", "uncopyable"])
 @pytest.mark.parametrize("is_added_later", [False, True])
-def test_constant_dict_with_uncopyable_keys_does_not_disable_mutation_checks_of_other_constants(load, key, is_added_later):
+def test_constant_dict_with_uncopyable_keys_does_not_disable_mutation_checks_of_other_constants(
+    load, key, is_added_later
+):
     shop = load("self.items.append(len(TABLE))\nif order: dict(TEMPLATE)['tags'].append(1)", with_table("{}"))
     table = sys.modules["scanned_shop"].TABLE
     table[key] = 1
@@ -177,7 +181,9 @@ def test_an_attribute_of_the_class_cannot_be_assigned_in_a_call(load):
         ("class X(enum.Enum):\n A = 1\n b = functools.cached_property(lambda s: 1)", "X.A", None),
     ],
 )
-def test_scan_reports_nondeterministic_uses_of_globals_and_accepts_harmless_lookalikes(load, caplog, setup, body, advice):
+def test_scan_reports_nondeterministic_uses_of_globals_and_accepts_harmless_lookalikes(
+    load, caplog, setup, body, advice
+):
     head = f"""import datetime, enum, functools, pathlib, time, uuid, pydantic, raftplug
 def library(code): return eval('lambda: ' + code, dict(__name__='pydantic.other', time=time, uuid=uuid))
 {setup}
@@ -256,7 +262,9 @@ def test_mutation_of_a_constant_is_detected_only_if_it_has_at_most_100_items(loa
 
 
 @pytest.mark.skipif(sys.version_info < (3, 15), reason="lazy imports are new in Python 3.15")
-def test_scan_follows_a_lazy_import_of_an_application_module_only_once_it_is_loaded(load, caplog, monkeypatch, tmp_path):
+def test_scan_follows_a_lazy_import_of_an_application_module_only_once_it_is_loaded(
+    load, caplog, monkeypatch, tmp_path
+):
     (tmp_path / "late_clock.py").write_text("from time import time")
     monkeypatch.syspath_prepend(tmp_path)
     load("late_clock.time()", f"lazy import late_clock{HEAD}")

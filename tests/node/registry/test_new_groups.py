@@ -188,7 +188,9 @@ def test_removed_group_that_authorizes_new_groups_keeps_running_until_another_ta
         (members(), False, Decider(2, "a"), NONE),
     ],
 )
-def test_group_appoints_itself_to_authorize_new_groups_only_if_no_other_can_have_that_role(own, joined, on_disk, decider):
+def test_group_appoints_itself_to_authorize_new_groups_only_if_no_other_can_have_that_role(
+    own, joined, on_disk, decider
+):
     logged = Node(running(groups="b", newest=NONE), {"u": listing(on_disk)}, raft={"joined": joined}, b=own).logs("b")
     assert logged.decider == decider and bool(logged.groups) == bool(decider.epoch)
 
@@ -233,7 +235,9 @@ def test_role_of_authorizing_new_groups_passes_from_a_removed_or_unconfigured_gr
         ("b", A, B, running(groups="b", newest=B) | running("3", "b"), A),
     ],
 )
-def test_stopped_group_loses_the_role_of_authorizing_new_groups_only_if_all_its_voters_agree(holder, own, on_disk, nodes, decider):
+def test_stopped_group_loses_the_role_of_authorizing_new_groups_only_if_all_its_voters_agree(
+    holder, own, on_disk, nodes, decider
+):
     unstarted = {"u": listing(on_disk), "v": listing(voters="1")}
     assert Node(nodes, unstarted, **{holder: listing(own)}).logs(holder).decider == decider
 
@@ -338,7 +342,9 @@ def test_group_log_stores_the_service_addresses_that_each_member_reported():
         ("c", REMOVED, True, True, "b", A),
     ],
 )
-def test_unavailable_group_loses_the_role_of_authorizing_new_groups_on_its_second_forced_removal(name, entry, remove, force, runs, decider):
+def test_unavailable_group_loses_the_role_of_authorizing_new_groups_on_its_second_forced_removal(
+    name, entry, remove, force, runs, decider
+):
     held = listing(**{name: entry}, reported="")
     changed = Node(running(groups=runs), b=held).list.change("b", held, name, remove, force)
     assert (changed.decider, changed.groups[name].is_removed) == (decider, remove)

@@ -72,7 +72,9 @@ def test_log_truncation_alone_causes_no_missing_sigterm_handler_warning(core, ca
 
 
 @pytest.mark.parametrize("uncommitted", [0, 30], ids=["the log was shorter", "the log was longer"])
-def test_missing_sigterm_handler_is_reported_only_at_the_first_write_after_a_snapshot_install(core, caplog, uncommitted):
+def test_missing_sigterm_handler_is_reported_only_at_the_first_write_after_a_snapshot_install(
+    core, caplog, uncommitted
+):
     world = World(core, settings=replace(Settings(), keep_entries=0))
     former = depose_with_uncommitted_writes(world, uncommitted)
     restart_unhandled(world, former)

@@ -74,9 +74,7 @@ def test_new_directory_or_unlisted_group_needs_bootstrap_join_or_auto_join(tmp_p
         ({"is_complete": True}, "decided", 0),
     ],
 )
-def test_startup_that_times_out_waiting_for_discovery_creates_no_files(
-    tmp_path, decide, options, error, seconds
-):
+def test_startup_that_times_out_waiting_for_discovery_creates_no_files(tmp_path, decide, options, error, seconds):
     node, decide.return_value = start(**FOUNDS | {"is_complete": False} | options), Wait("decided")
     with pytest.raises(TransportError, match=error):
         node.open(str(tmp_path / "new"))

@@ -9,7 +9,9 @@ from raftplug.node.trust.refusals import Refusals
 @pytest.mark.parametrize(
     ("group", "seconds", "is_problem"), [("left", 4, False), ("left", 5, True), ("other", 0, True)]
 )
-def test_message_for_a_group_not_on_this_node_is_reported_unless_the_node_just_left_that_group(group, seconds, is_problem):
+def test_message_for_a_group_not_on_this_node_is_reported_unless_the_node_just_left_that_group(
+    group, seconds, is_problem
+):
     now = 0
     refusals = Refusals("n1", lambda: now)
     refusals.expect_strays("left")

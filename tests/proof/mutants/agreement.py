@@ -6,9 +6,9 @@ VERIFIER, SEALER = "replica/agreement/verifier.py", "replica/agreement/sealer.py
 REPORTS = "replica/agreement/reports.py"
 TESTS = (
     "tests/replica/agreement/test_agreement.py::test_last_leader_with_old_code_yields_to_the_majority_even_if_a_member_is_down",
-    "tests/replica/agreement/test_agreement.py::test_leader_with_minority_code_does_not_execute_inherited_entries_to_open_a_session",
-    "tests/replica/agreement/test_agreement.py::test_backlog_of_writes_shares_a_few_seals_under_strict_outcomes",
-    "tests/replica/agreement/test_agreement.py::test_stale_reads_never_expose_outcomes_of_code_that_lacks_the_grant",
+    "tests/replica/agreement/test_agreement.py::test_leader_whose_code_is_in_the_minority_leaves_pending_entries_to_the_majoritys_code",
+    "tests/replica/agreement/test_agreement.py::test_strict_outcomes_covers_a_backlog_of_500_writes_with_at_most_five_checksum_entries",
+    "tests/replica/agreement/test_agreement.py::test_stale_reads_on_a_follower_with_edited_code_never_return_its_own_differing_results",
 )
 
 MUTANTS = tuple(
@@ -118,7 +118,7 @@ MUTANTS += (
         "self._held = []",
         "pass",
         tests=(
-            "tests/replica/agreement/test_agreement.py::test_unsealed_result_ends_as_outcome_unknown_if_the_leaders_state_is_replaced",
+            "tests/replica/agreement/test_agreement.py::test_write_ends_as_outcome_unknown_if_the_leaders_state_is_replaced_before_its_result_is_agreed",
         ),
     ),
 )

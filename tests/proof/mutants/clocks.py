@@ -6,7 +6,7 @@ CLOCKS = "node/peers/clocks.py"
 TIMEKEEPER = "node/peers/timekeeper.py"
 _TEST = "tests/node/peers/test_clocks.py::test_"
 _FIRST = (_TEST + "first_leader_with_a_wrong_clock_transfers_leadership_before_logging_its_time",)
-_STEP = (_TEST + "leader_whose_clock_jumps_at_a_write_logs_the_right_time_and_stays_deposed",)
+_STEP = (_TEST + "leader_whose_clock_jumps_loses_leadership_without_logging_the_wrong_time",)
 _DELAY = (_TEST + "measured_clock_difference_tolerates_delay_loss_reordering_and_common_jumps",)
 _NO_MAJORITY = (_TEST + "leader_keeps_using_its_clock_unless_a_majority_agrees_on_another_time",)
 
@@ -48,7 +48,7 @@ MUTANTS = (
         "Timekeeper._opponents",
         "of_lost | clocks.differences",
         "clocks.differences",
-        tests=(_TEST + "last_clock_reading_of_a_lost_voter_still_outvotes_a_wrong_clock",),
+        tests=(_TEST + "leader_with_a_wrong_clock_is_replaced_even_if_one_of_the_other_two_voters_is_down",),
     ),
     Mutant(
         "a leader without a successor logs its own wrong time",

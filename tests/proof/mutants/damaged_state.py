@@ -8,8 +8,8 @@ PARTS = "tests/replica/agreement/test_retraction.py::test_"
 REPAIR = "tests/replica/test_harmless_repair.py::test_"
 ROWS = "tests/classes/keyed/test_row_guards.py::test_"
 KEPT = "tests/proof/test_bad_disks.py::test_corrupt_state_files_are_kept_until_the_repair_succeeds"
-OVERRULES = (TESTS + "the_healthy_majority_overrules_a_damaged_leaders_seal_and_reports_the_entry",)
-CONDITIONS = (TESTS + "seal_is_overruled_only_if_retracted_and_by_a_majority_with_identical_code",)
+OVERRULES = (TESTS + "healthy_majority_overrules_a_damaged_leaders_result_and_reports_answers_in_doubt",)
+CONDITIONS = (TESTS + "agreed_outcome_is_overruled_only_if_withdrawn_and_disputed_by_a_majority_with_the_same_code",)
 RETRACTION = "replica/agreement/retraction.py"
 
 MUTANTS = (
@@ -47,7 +47,7 @@ MUTANTS = (
         "is_overruled",
         " and is_unanimous",
         "",
-        tests=(RULES + "majority_overrules_a_seal_unless_two_of_its_members_contradict_each_other",),
+        tests=(RULES + "majority_overrules_a_damaged_members_outcome_unless_two_of_them_contradict_each_other",),
     ),
     Mutant(
         "retraction waits for the disk",
@@ -55,7 +55,7 @@ MUTANTS = (
         "Failure.turn",
         "self._reports.ask(self._reports.others())",
         "pass",
-        tests=(TESTS + "the_majority_does_not_wait_for_a_disk_that_keeps_failing",),
+        tests=(TESTS + "majority_restores_the_correct_state_even_if_the_damaged_leader_cannot_be_repaired",),
     ),
     Mutant(
         "rebuilt voters overrule a seal",
@@ -63,7 +63,7 @@ MUTANTS = (
         "Sealer._is_seal_overruled",
         "not has_healthy_voter",
         "False",
-        tests=(PARTS + "waiving_a_seal_requires_a_voter_that_has_retracted_nothing",),
+        tests=(PARTS + "overruling_agreed_outcomes_requires_a_voter_that_has_not_reported_file_damage",),
     ),
     Mutant(
         "a reproduced seal is overruled",
@@ -71,7 +71,7 @@ MUTANTS = (
         "Sealer._is_seal_overruled",
         "report.proven >= own.index",
         "False",
-        tests=(PARTS + "a_seal_that_a_healthy_member_has_reproduced_is_not_overruled",),
+        tests=(PARTS + "agreed_outcomes_are_not_overruled_if_a_healthy_member_has_reproduced_them",),
     ),
     Mutant(
         "a replay overrules an unsealed answer",
@@ -79,7 +79,7 @@ MUTANTS = (
         "Verifier.differ_from_record",
         "elif awaits_seal",
         "elif False",
-        tests=(PARTS + "replay_that_differs_from_an_unsealed_retracted_outcome_is_unproven",),
+        tests=(PARTS + "state_is_unverified_if_its_replay_differs_from_an_unconfirmed_outcome_from_damaged_files",),
     ),
     Mutant(
         "a replay overrules an answer without a digest",
@@ -87,7 +87,7 @@ MUTANTS = (
         "Verifier.differ_from_record",
         " or contradicts_seal",
         "",
-        tests=(PARTS + "replay_that_differs_from_both_a_retracted_outcome_and_its_seal_is_diverged",),
+        tests=(PARTS + "rebuilt_replica_is_diverged_if_its_replay_differs_from_its_record_and_the_agreed_checksums",),
     ),
     Mutant(
         "a rebuilt leader seals its own replay",

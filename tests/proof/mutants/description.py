@@ -34,7 +34,7 @@ MUTANTS = (
         "choose_initial_members",
         "entry.is_founded or entry.is_removed",
         "entry.founders",
-        tests=(_LIST + "group_omitted_while_volumes_were_replaced_is_not_bootstrapped_again[3-b]",),
+        tests=(_LIST + "temporarily_unconfigured_group_is_not_bootstrapped_again_after_disks_are_replaced[3-b]",),
     ),
     Mutant(
         "every holder of the list founds groups",
@@ -50,7 +50,7 @@ MUTANTS = (
         "updated_description",
         "deciding.is_confirmed(decider, configuration, known.nodes)",
         "True",
-        tests=(_DECIDING + "decider_dropped_from_the_configuration_bootstraps_no_group_when_it_returns",),
+        tests=(_DECIDING + "group_that_returns_after_being_unconfigured_no_longer_authorizes_new_groups",),
     ),
     Mutant(
         "one forced removal replaces a decider that may be cut off",
@@ -58,7 +58,7 @@ MUTANTS = (
         "changed_description",
         "and entry.is_removed",
         "",
-        tests=(_DECIDING + "lost_decider_is_replaced_only_after_a_second_forced_remove_group",),
+        tests=(_DECIDING + "new_group_bootstraps_only_after_its_lost_authorizing_group_is_force_removed_twice",),
     ),
     Mutant(
         "a removed decider stops before it has a successor",
@@ -66,7 +66,7 @@ MUTANTS = (
         "GroupList._must_stop",
         "group not in known.past_deciders",
         "True",
-        tests=(_DECIDING + "removed_decider_passes_its_role_on_and_does_not_regain_it_when_added_again",),
+        tests=(_DECIDING + "right_to_authorize_new_groups_moves_permanently_when_the_group_that_has_it_is_removed",),
     ),
     Mutant(
         "a voter counts for a change without a new answer",
@@ -83,7 +83,7 @@ MUTANTS = (
         " and self._is_known(id)",
         "",
         tests=(
-            _LIVE + "a_voter_that_waits_on_a_new_volume_counts_as_dead",
+            _LIVE + "voter_waiting_to_rejoin_on_an_empty_volume_does_not_count_toward_the_working_quorum",
             "tests/replica/members/test_member_replacement.py::"
             "test_renew_removes_a_member_once_its_directory_is_silent_for_three_election_timeouts",
         ),

@@ -60,7 +60,7 @@ MUTANTS = (
         "NodeLoop._verified",
         "self._clock() + _VERIFY_US",
         "NEVER",
-        tests=(_TESTS + "idle_node_detects_external_changes_to_its_files_and_stops_or_repairs",),
+        tests=(_TESTS + "idle_node_stops_or_repairs_itself_when_another_process_changes_its_files",),
     ),
     Mutant(
         "a start writes before it can be refused",

@@ -45,7 +45,9 @@ MUTANTS = (
         "Driver.settle",
         "if self.quiet_until or self._is_settled():",
         "if True:",
-        tests=("tests/node/test_fake_clock.py::test_wait_for_a_successor_is_extended_while_a_transfer_is_in_progress",),
+        tests=(
+            "tests/node/test_fake_clock.py::test_leader_keeps_extending_its_deadline_for_a_successor_during_a_leadership_transfer",
+        ),
     ),
     Mutant(
         "read answered before its index is applied",
@@ -80,7 +82,9 @@ MUTANTS = (
         "Reads.close",
         "*self.confirming, ",
         "",
-        tests=("tests/node/test_turns.py::test_read_fails_at_close_if_the_turn_that_lost_leadership_was_interrupted",),
+        tests=(
+            "tests/node/test_turns.py::test_read_left_pending_by_an_interrupted_step_down_fails_when_the_node_closes",
+        ),
     ),
     Mutant(
         "snapshot without configuration",
@@ -301,7 +305,9 @@ MUTANTS = (
         "Execution.puts_off",
         "now - since >= PUT_OFF_US",
         "False",
-        tests=("tests/node/test_turns.py::test_follower_defers_applying_only_a_few_entries_and_only_briefly",),
+        tests=(
+            "tests/node/test_turns.py::test_follower_delays_applying_committed_entries_only_within_a_count_and_time_limit",
+        ),
     ),
     Mutant(
         "gathered requests wait for a round that never ends",
@@ -317,7 +323,9 @@ MUTANTS = (
         "Execution.turn",
         "self.put_off_at = 0",
         "pass",
-        tests=("tests/node/test_turns.py::test_follower_defers_applying_only_a_few_entries_and_only_briefly",),
+        tests=(
+            "tests/node/test_turns.py::test_follower_delays_applying_committed_entries_only_within_a_count_and_time_limit",
+        ),
     ),
     Mutant(
         "duplicate sequence executed again",
@@ -747,7 +755,7 @@ MUTANTS = (
         "return self.applied < self.on_disk",
         "return False",
         tests=(
-            "tests/replica/snapshots/test_snapshots.py::test_on_disk_state_ahead_of_the_replay_is_neither_snapshotted_nor_compared",
+            "tests/replica/snapshots/test_snapshots.py::test_on_disk_machine_ahead_of_the_log_replay_causes_no_wrong_snapshot_or_false_divergence",
         ),
     ),
     Mutant(
@@ -767,7 +775,7 @@ MUTANTS = (
         "if self.applied < self.on_disk:",
         "if False:",
         tests=(
-            "tests/replica/snapshots/test_snapshots.py::test_on_disk_state_ahead_of_the_replay_is_neither_snapshotted_nor_compared",
+            "tests/replica/snapshots/test_snapshots.py::test_on_disk_machine_ahead_of_the_log_replay_causes_no_wrong_snapshot_or_false_divergence",
         ),
     ),
     Mutant(

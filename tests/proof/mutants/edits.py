@@ -43,6 +43,8 @@ MUTANTS += (
         "Verifier.plain",
         "[self.is_proven,",
         "[True,",
-        tests=("tests/replica/agreement/test_verifier.py::test_a_state_that_was_saved_before_its_seal_loads_unproven",),
+        tests=(
+            "tests/replica/agreement/test_verifier.py::test_state_saved_before_its_outcomes_were_final_is_still_unverified_after_loading",
+        ),
     ),
 )

@@ -20,7 +20,7 @@ MUTANTS = (
         "TimerBudget._review",
         'index.reviewed_through = ""',
         "pass",
-        tests=(_BUDGET_TESTS + "timer_arguments_count_toward_the_budget_only_once_the_state_drops_them",),
+        tests=(_BUDGET_TESTS + "arguments_shared_with_the_state_do_not_count_toward_the_failed_timer_byte_limit",),
     ),
     Mutant(
         "a cancel that was undone unlists its failed timer",
@@ -36,6 +36,6 @@ MUTANTS = (
         "FailedTimers._remove",
         "if self._deferred is not None:",
         "if False:",
-        tests=(_TESTS + "deleting_an_object_discards_only_its_timers_unless_the_transaction_fails",),
+        tests=(_TESTS + "deleting_an_object_discards_its_failed_timers_only_if_the_transaction_succeeds",),
     ),
 )

@@ -45,7 +45,7 @@ MUTANTS = (
         "Replay.expose",
         "self.record.is_complete = False",
         "pass",
-        tests=(TESTS + "stale_read_does_not_go_back_after_restarting_a_replica_that_ran_out_of_space",),
+        tests=(TESTS + "stale_read_returns_no_older_state_after_a_restart_of_a_replica_that_ran_out_of_space",),
     ),
     Mutant(
         "node outlives its last working group",

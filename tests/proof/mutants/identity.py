@@ -150,7 +150,7 @@ MUTANTS = (
         "Incarnations._judge_client",
         "self._floor = max(self._floor, boot)",
         "pass",
-        tests=(_TESTS + "forgotten_client_can_still_write_and_its_replayed_requests_have_no_effect[python]",),
+        tests=(_TESTS + "replayed_requests_have_no_effect_even_after_the_nodes_have_forgotten_their_client[python]",),
     ),
     Mutant(
         "one message raises a term to the end",
@@ -215,7 +215,7 @@ MUTANTS = (
         " or kind == INCARNATIONS",
         "",
         tests=(
-            "tests/node/trust/test_identity.py::test_outdated_directory_is_refused_even_if_its_first_frame_lacks_enough_history[python]",
+            "tests/node/trust/test_identity.py::test_outdated_directory_is_refused_even_after_more_restarts_than_one_frame_can_list[python]",
         ),
     ),
 )

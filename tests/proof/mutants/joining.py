@@ -283,7 +283,10 @@ MUTANTS = (
         "_check_blank",
         "declared.auto_join or declared.join",
         "declared.auto_join",
-        tests=(_AFTER_REFUSAL + "join_works_on_the_directory_left_by_a_refused_start_after_a_lost_disk[True]",),
+        tests=(
+            _AFTER_REFUSAL
+            + "node_with_a_wiped_disk_can_start_with_join_after_its_start_with_bootstrap_was_refused[True]",
+        ),
     ),
     Mutant(
         "a member that answers is replaced",
@@ -299,7 +302,7 @@ MUTANTS = (
         "Replacement._vacate",
         "Action.VACATE",
         "Action.ADD",
-        tests=(_TESTS + "a_lost_volume_and_a_new_node_join_all_groups_as_learners_first[python]",),
+        tests=(_TESTS + "wiped_or_new_node_joins_as_a_learner_before_it_becomes_a_voter[python]",),
     ),
     Mutant(
         "a removed node joins automatically",

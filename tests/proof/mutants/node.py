@@ -135,7 +135,7 @@ MUTANTS = (
         "return Verdict(False, reason, DISPLACED, sender)",
         "return Verdict(False, reason)",
         tests=(
-            "tests/node/trust/test_identity.py::test_node_on_an_outdated_directory_is_refused_and_stops_suggesting_members_replace",
+            "tests/node/trust/test_identity.py::test_node_started_on_an_outdated_directory_stops_with_advice_to_run_members_replace",
         ),
     ),
     Mutant(
@@ -211,7 +211,7 @@ MUTANTS = (
         "self.ready[driver.group] = driver",
         "pass",
         tests=(
-            "tests/node/test_handover.py::test_each_transition_is_written_applied_and_answered_once_in_every_interleaving",
+            "tests/node/test_handover.py::test_transition_is_applied_once_in_every_interleaving_of_two_threads_handing_over_the_loop",
         ),
     ),
     Mutant(
@@ -220,7 +220,9 @@ MUTANTS = (
         "LoopThread._watch",
         " + [turn]",
         "",
-        tests=("tests/node/test_threads.py::test_end_callback_runs_once_although_the_loop_changed_threads",),
+        tests=(
+            "tests/node/test_threads.py::test_loop_exit_callback_runs_once_although_slow_jobs_moved_the_loop_to_other_threads",
+        ),
     ),
     Mutant(
         "a loop that is kept is not replaced",
@@ -320,7 +322,10 @@ MUTANTS = (
         "Rest.receive",
         "self.wake(now)",
         "pass",
-        tests=(RESTS + "test_silent_leader_is_detected_in_time_after_random_requests_and_outages[python-client]",),
+        tests=(
+            RESTS
+            + "test_followers_of_an_idle_cluster_detect_a_partitioned_leader_within_a_bounded_time[python-client]",
+        ),
     ),
     Mutant(
         "a node rests on while a peer is busy",
@@ -328,7 +333,10 @@ MUTANTS = (
         "Rest.receive",
         "self._fall_to(Phase.IDLE, now)",
         "pass",
-        tests=(RESTS + "test_silent_leader_is_detected_in_time_after_random_requests_and_outages[python-reader]",),
+        tests=(
+            RESTS
+            + "test_followers_of_an_idle_cluster_detect_a_partitioned_leader_within_a_bounded_time[python-reader]",
+        ),
     ),
     Mutant(
         "a resting node overlooks a missing heartbeat",
@@ -336,7 +344,10 @@ MUTANTS = (
         "Rest._forget_overdue",
         " if last.received_at >= oldest",
         "",
-        tests=(RESTS + "test_silent_leader_is_detected_in_time_after_random_requests_and_outages[python-nobody]",),
+        tests=(
+            RESTS
+            + "test_followers_of_an_idle_cluster_detect_a_partitioned_leader_within_a_bounded_time[python-nobody]",
+        ),
     ),
     Mutant(
         "a node rests beside one that does not",
@@ -344,7 +355,9 @@ MUTANTS = (
         "Rest._phase_of",
         "else Phase.BUSY",
         "else Phase.RESTING",
-        tests=(RESTS + "test_heartbeats_keep_their_full_rate_if_a_node_is_unmetered_or_has_another_timeout[python]",),
+        tests=(
+            RESTS + "test_idle_heartbeats_do_not_slow_down_if_one_node_has_another_transport_type_or_timeout[python]",
+        ),
     ),
     Mutant(
         "the SIGTERM warning searches from a truncated index",

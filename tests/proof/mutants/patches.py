@@ -12,16 +12,16 @@ MUTANTS = (
     *(
         Mutant(f"patch: {name}", *fields, tests=(test,))
         for test, mutants in {
-            DISK + "patch_makes_a_randomly_diverged_replica_equal_to_the_donor": (
+            DISK + "incremental_snapshot_makes_a_randomly_diverged_replica_equal_to_the_sender": (
                 ("keeps own changes", STORE, "Store.undo", "self._memtable = Memtable()", "pass"),
                 ("keeps spilled changes", ROW_FILE, "RowFile.undo", 'self.run("ROLLBACK")', 'self.run("COMMIT")'),
                 ("misses deletions", ROW_FILE, "RowFile.write", "update(rows)", "update(filter(rows.get, rows))"),
                 ("keeps deleted rows", *LOADING, "store.delete(table, name)", "pass"),
             ),
-            DISK + "patch_base_is_unavailable_until_the_rows_from_before_the_first_schema_are_swept": (
+            DISK + "incremental_snapshot_cannot_start_from_a_checkpoint_with_rows_that_lack_a_schema": (
                 ("is too early", "classes/keyed/machine.py", "KeyedMachine._head", "self._steps.passed()", "True"),
             ),
-            DISK + "changed_keys_log_is_bounded_and_doubtful_returns_none_beyond_its_range": (
+            DISK + "list_of_keys_changed_since_a_checkpoint_is_available_only_for_recent_checkpoints": (
                 ("has a forgotten base", "classes/store/changes.py", "Changes.since", "return None", "return found"),
             ),
             GROUP + "full_snapshot_is_copied_if_a_checkpointed_row_differs_outside_the_patch": (

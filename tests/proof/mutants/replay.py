@@ -37,7 +37,7 @@ MUTANTS = (
         "Outcomes._load",
         "writer_boot == self._file.boot_of_host()",
         "True",
-        tests=(_REPLAY + "outcome_record_truncated_by_a_power_loss_makes_stale_reads_need_a_leader",),
+        tests=(_REPLAY + "stale_reads_need_a_leader_after_a_power_loss_truncates_the_file_of_recorded_outcomes",),
     ),
     Mutant(
         "entry skipped without all members",
@@ -53,6 +53,6 @@ MUTANTS = (
         "Skips._has_executed",
         "< index <= applier.applied",
         "< index <= 0",
-        tests=(_SKIPS + "a_member_that_replays_the_whole_log_skips_the_entry_or_stops",),
+        tests=(_SKIPS + "member_replaying_the_whole_log_also_skips_a_skipped_entry_or_stops_if_it_executed_it",),
     ),
 )

@@ -644,7 +644,7 @@ MUTANTS = (
         " and not self._settings.lease_ms",
         "",
         tests=(
-            "tests/node/peers/test_failover.py::test_report_gone_does_not_shorten_the_election_timeout_with_leases",
+            "tests/node/peers/test_failover.py::test_reporting_the_leader_as_gone_does_not_shorten_the_election_timeout_with_leases",
         ),
     ),
     Mutant(
@@ -674,7 +674,7 @@ MUTANTS = (
         "not self._lease",
         "True",
         tests=(
-            "tests/node/peers/test_failover.py::test_report_gone_does_not_shorten_the_election_timeout_with_leases",
+            "tests/node/peers/test_failover.py::test_reporting_the_leader_as_gone_does_not_shorten_the_election_timeout_with_leases",
         ),
     ),
 )

@@ -170,7 +170,7 @@ MUTANTS = (
         "if executed or self._name is None:",
         "if True:",
         tests=(
-            "tests/client/test_requester.py::test_named_session_watermark_never_passes_a_sequence_that_the_caller_may_retry",
+            "tests/client/test_requester.py::test_named_session_never_lets_nodes_forget_a_sequence_number_that_the_caller_may_retry",
         ),
     ),
     Mutant(
@@ -179,7 +179,7 @@ MUTANTS = (
         "Requester._finish",
         "self._counters.pop(counter, None)",
         "pass",
-        tests=("tests/client/test_requester.py::test_finished_call_leaves_no_attempt_counter_behind",),
+        tests=("tests/client/test_requester.py::test_request_id_of_a_finished_call_is_no_longer_tracked",),
     ),
     Mutant(
         "bytes of calls that ended count on",
@@ -254,7 +254,7 @@ MUTANTS = (
         "min(session.below, call.sequence)",
         "session.below",
         tests=(
-            "tests/client/test_requester.py::test_named_session_watermark_never_passes_a_sequence_that_the_caller_may_retry",
+            "tests/client/test_requester.py::test_named_session_never_lets_nodes_forget_a_sequence_number_that_the_caller_may_retry",
         ),
     ),
     Mutant(
@@ -282,7 +282,7 @@ MUTANTS = (
         "if call.kind == _OPEN and not self._writes:",
         "if False:",
         tests=(
-            "tests/client/test_requester.py::test_write_waiting_for_a_session_fails_with_the_error_of_the_open_request",
+            "tests/client/test_requester.py::test_write_fails_with_overloaded_if_opening_its_session_is_refused_as_overloaded",
         ),
     ),
     Mutant(
@@ -312,7 +312,7 @@ MUTANTS = (
         "first.sent_us + GATHER_US if",
         "NEVER if",
         tests=(
-            "tests/client/test_requester.py::test_writes_are_held_briefly_for_batching_while_more_writes_are_in_flight",
+            "tests/client/test_requester.py::test_new_write_is_briefly_delayed_for_batching_while_earlier_writes_are_in_flight",
         ),
     ),
     Mutant(
@@ -419,7 +419,7 @@ MUTANTS = (
         "call.tainted or call.blind",
         "call.tainted",
         tests=(
-            "tests/client/test_requester.py::test_a_write_that_two_processes_may_have_taken_does_not_move_to_a_new_session",
+            "tests/client/test_requester.py::test_session_expiry_raises_outcome_unknown_if_a_restarted_node_may_also_have_got_the_write",
         ),
     ),
     Mutant(
@@ -428,7 +428,9 @@ MUTANTS = (
         "Requester.release_session",
         " and self._name is None",
         "",
-        tests=("tests/client/test_requester.py::test_only_an_anonymous_session_is_released",),
+        tests=(
+            "tests/client/test_requester.py::test_release_session_sends_a_close_request_for_an_anonymous_session_but_not_a_named_one",
+        ),
     ),
     Mutant(
         "a session outlives a recovery",

@@ -11,7 +11,7 @@ def _mutant(name: str, module: str, function: str, old: str, new: str, test: str
 
 
 _HANDS_OVER = "leader_reports_its_slow_disk_and_transfers_leadership_without_failing_a_write"
-_NO_ELECTION = "slow_disks_are_reported_and_cost_no_election_unless_a_quorum_is_clearly_faster"
+_NO_ELECTION = "slow_disks_cause_no_election_unless_a_quorum_is_clearly_faster_than_the_leader"
 _IDLE = "idle_cluster_detects_a_slow_disk_and_its_recovery_and_then_stops_probing"
 
 MUTANTS = (

@@ -223,7 +223,7 @@ MUTANTS = (
         "SnapshotDownload.on_progress",
         "self._retry_at = now + self._timeout_us",
         "pass",
-        tests=("tests/replica/test_slow_links.py::test_a_snapshot_is_sent_once",),
+        tests=("tests/replica/test_slow_links.py::test_snapshot_is_sent_only_once_over_a_slow_link",),
     ),
     Mutant(
         "a download does not back off",

@@ -3,7 +3,7 @@
 from mutants.mutant import Mutant
 
 _TEST = "tests/client/test_status_conflicts.py::test_"
-_LOGS = (_TEST + "split_group_is_a_conflict_but_a_deposed_leader_is_not",)
+_LOGS = (_TEST + "merge_status_reports_a_conflict_for_a_split_group_but_not_for_a_deposed_leader",)
 _CONFLICTS = "client/status_conflicts.py"
 
 MUTANTS = (
@@ -15,6 +15,6 @@ MUTANTS = (
         "Survey.contenders",
         'node["role"]',
         "True",
-        tests=(_TEST + "old_nodes_conflict_with_a_recovered_node_only_while_they_run",),
+        tests=(_TEST + "status_reports_rival_clusters_after_a_recovery_only_while_the_old_nodes_run",),
     ),
 )

@@ -172,7 +172,7 @@ MUTANTS = (
         'f"{table}/{name}/{number}"',
         'f"{table}/{number}"',
         tests=(
-            "tests/storage/test_storage.py::test_node_row_from_an_early_release_without_peer_incarnations_opens[memory]",
+            "tests/storage/test_storage.py::test_storage_opens_an_identity_row_in_the_format_of_an_early_release[memory]",
         ),
     ),
     Mutant(
@@ -182,7 +182,7 @@ MUTANTS = (
         'f"{table}/{name}/{number}"',
         'f"{table}/{name}"',
         tests=(
-            "tests/storage/test_storage.py::test_node_row_from_an_early_release_without_peer_incarnations_opens[memory]",
+            "tests/storage/test_storage.py::test_storage_opens_an_identity_row_in_the_format_of_an_early_release[memory]",
         ),
     ),
     Mutant(
@@ -304,7 +304,7 @@ MUTANTS = (
         "stored.boot + 1",
         "stored.boot",
         tests=(
-            "tests/storage/test_storage.py::test_node_row_from_an_early_release_without_peer_incarnations_opens[memory]",
+            "tests/storage/test_storage.py::test_storage_opens_an_identity_row_in_the_format_of_an_early_release[memory]",
         ),
     ),
     Mutant(
@@ -403,7 +403,9 @@ MUTANTS = (
         "Journal.begin",
         "            for (pair, lane), data in self._held.items():",
         "            for (pair, lane), data in ():",
-        tests=("tests/storage/test_storage.py::test_startup_copies_the_journal_files_that_the_previous_process_left",),
+        tests=(
+            "tests/storage/test_storage.py::test_startup_rewrites_the_previous_runs_journal_files_in_case_they_were_not_synced",
+        ),
     ),
     Mutant(
         "a copied file is named before it is synced",
@@ -445,7 +447,9 @@ MUTANTS = (
         "RecordStorage.load",
         "_repair_of(state)",
         "_repair_of(state)._replace(term=state.repair_term or state.term)",
-        tests=("tests/storage/test_storage.py::test_second_corruption_during_a_repair_raises_the_repairs_target_term",),
+        tests=(
+            "tests/storage/test_storage.py::test_second_corruption_during_a_repair_increases_the_term_that_the_repair_must_reach",
+        ),
     ),
     Mutant(
         "a repair waits for the commit index",

@@ -543,7 +543,9 @@ def test_last_voter_with_old_code_saves_its_state_promptly_before_each_answer(wa
 
 
 @pytest.mark.parametrize("is_requested", [True, False])
-def test_state_with_unconfirmed_results_is_saved_only_on_explicit_request_not_by_a_due_snapshot(wallets, monkeypatch, is_requested):
+def test_state_with_unconfirmed_results_is_saved_only_on_explicit_request_not_by_a_due_snapshot(
+    wallets, monkeypatch, is_requested
+):
     """Keyed objects get only a checkpoint.  If the seal is lost, a patch replaces that, but no snapshot."""
 
     def lose_the_seal(compaction, index, save=early_save.Compaction.save_unsealed):
@@ -573,7 +575,9 @@ def test_last_voter_with_old_code_answers_without_saving_its_state_if_snapshots_
         assert driver.compaction.saved_index() < driver.applier.changed
 
 
-def test_calls_stop_waiting_for_the_last_old_code_voter_to_save_its_state_after_one_timeout(wallets, monkeypatch, caplog):
+def test_calls_stop_waiting_for_the_last_old_code_voter_to_save_its_state_after_one_timeout(
+    wallets, monkeypatch, caplog
+):
     monkeypatch.setattr(early_save.Compaction, "save_unsealed", lambda *_: True)
     wallets.roll_out(Cents, "n1", "n2")
     wallets.call("deposit", 1, timeout=5)

@@ -85,7 +85,9 @@ def test_member_reports_only_a_verified_state_as_available_for_copying(stored, f
         ("grant", {"verifier.distrust_until": NEVER}, True),
     ],
 )
-def test_member_with_other_code_or_differing_outcomes_reports_every_heartbeat_until_the_leader_answers(log, facts, tells):
+def test_member_with_other_code_or_differing_outcomes_reports_every_heartbeat_until_the_leader_answers(
+    log, facts, tells
+):
     a = Replica(log).given(facts)
     assert [bool(a.at(ms).turn().sent) for ms in (0, 99, 100)] == [tells, False, tells]
     assert a.agreement.deadline() == (START + 200_000 if tells else NEVER)

@@ -162,7 +162,9 @@ def test_discarding_agreed_checksums_clears_the_local_outcome_record_unless_dama
         pytest.param(OTHER, "bcd", {}, False, id="the leader has other code"),
     ],
 )
-def test_only_an_undamaged_leader_with_a_majority_of_non_witness_voters_overrules_agreed_outcomes(code, differing, facts, waives):
+def test_only_an_undamaged_leader_with_a_majority_of_non_witness_voters_overrules_agreed_outcomes(
+    code, differing, facts, waives
+):
     a = Replica("revoke t", members="abcde").differ(code).hear(differing, divergence=differs_at(2))
     assert (a.hear("e", retracted=2).given(facts).lead() == "waive") == waives
 

@@ -193,7 +193,9 @@ def test_leader_logs_deferred_outcome_checksums_when_writes_pause_or_after_twent
     ("log", "compared", "done"),
     [("grant t t", 1, ""), ("grant t t t", 1, "seal:4"), ("grant t t", 2, "seal:2"), ("revoke t t", 2, "seal:3")],
 )
-def test_leader_logs_checksums_of_a_stable_transitions_machine_at_a_digest_or_after_many_entries(monkeypatch, log, compared, done):
+def test_leader_logs_checksums_of_a_stable_transitions_machine_at_a_digest_or_after_many_entries(
+    monkeypatch, log, compared, done
+):
     monkeypatch.setattr("raftplug.replica.agreement.sealer._SEAL_ENTRIES", 3)
     assert Replica(log, FIXED).given({"trail.compared": compared}).lead() == done
 
@@ -234,7 +236,9 @@ def on_another_directory(id):
         (1, 3, on_another_directory("c"), ""),
     ],
 )
-def test_leader_frees_entries_reserved_for_other_code_only_after_all_members_report_what_they_exposed(shown, revoked, facts, done):
+def test_leader_frees_entries_reserved_for_other_code_only_after_all_members_report_what_they_exposed(
+    shown, revoked, facts, done
+):
     a = Replica("grant* | t revoke").given(facts).hear("b", revoked=3, shown=[0] * 4)
     assert a.hear("c", revoked=revoked, shown=[shown] * 4 if shown else []).lead() == done
 

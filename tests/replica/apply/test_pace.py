@@ -117,7 +117,9 @@ def test_used_by_thread_reports_cpu_time_and_wait_count_separately() -> None:
 
 
 @pytest.mark.parametrize(("waits", "slack_us"), [(0, 30_000), (1, 0)])
-def test_time_spent_descheduled_temporarily_raises_the_time_limit_of_later_machine_jobs(core: Any, waits: int, slack_us: int) -> None:
+def test_time_spent_descheduled_temporarily_raises_the_time_limit_of_later_machine_jobs(
+    core: Any, waits: int, slack_us: int
+) -> None:
     now, used = [1], [0, 0, 0, 0]
     measured = core.Pace(lambda: now[0], 50_000, lambda _: tuple(used))
     measured.begin()

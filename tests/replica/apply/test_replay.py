@@ -96,7 +96,9 @@ def test_replay_with_different_outcomes_stops_the_replica_before_any_read_or_sna
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("edited", [Stricter, StricterBatches])
 @pytest.mark.parametrize("id", IDS)
-def test_replayed_state_that_differs_from_the_agreed_checksums_is_neither_served_nor_saved(core: Any, id: str, edited: Any) -> None:
+def test_replayed_state_that_differs_from_the_agreed_checksums_is_neither_served_nor_saved(
+    core: Any, id: str, edited: Any
+) -> None:
     world = added(core, 1, 500, 2)
     index = world.raft(id).log.find(TRANSITION, 1) + 1
     world.until(lambda: world.raft(id).log.kind_at(world.driver(id).applied) == SEAL)
@@ -208,7 +210,9 @@ def test_on_disk_machine_restarted_alone_does_not_serve_an_older_state(core: Any
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("seed", range(6))
-def test_stale_reads_need_a_leader_after_a_power_loss_truncates_the_file_of_recorded_outcomes(core: Any, seed: int) -> None:
+def test_stale_reads_need_a_leader_after_a_power_loss_truncates_the_file_of_recorded_outcomes(
+    core: Any, seed: int
+) -> None:
     world, chance = added(core, 1), random.Random(seed)
     file = file_of(world, "n1")
     early = len(file.data)
@@ -334,7 +338,9 @@ class Quiet:
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("edit", [{"factor": 2}, {"on_tick": 2}])
 @pytest.mark.usefixtures("protocol_2")
-def test_replay_stops_if_a_change_tracking_machine_changes_its_state_differently_than_before(core: Any, edit: dict[str, int]) -> None:
+def test_replay_stops_if_a_change_tracking_machine_changes_its_state_differently_than_before(
+    core: Any, edit: dict[str, int]
+) -> None:
     world = added(core, 5, machine=Quiet)
     world.machine = lambda: Quiet(**edit)
     alone(world, "n1")
@@ -363,7 +369,9 @@ def test_change_tracking_machine_keeps_its_original_initial_state_after_that_def
 
 
 @pytest.mark.slow_cases
-def test_divergence_of_a_change_tracking_machine_is_detected_at_the_next_write_or_election(core: Any, has_seals: bool) -> None:
+def test_divergence_of_a_change_tracking_machine_is_detected_at_the_next_write_or_election(
+    core: Any, has_seals: bool
+) -> None:
     world = added(core, 5, machine=Quiet)
     leader = world.elect()
     wrong, successor = (id for id in IDS if id != leader)

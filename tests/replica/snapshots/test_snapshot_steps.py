@@ -13,7 +13,9 @@ from raftplug.replica.snapshots.snapshot_steps import SnapshotSteps
     [(0, 5, 1), (0, 8, 4), (6, 8, 2), (9, 8, 0), (0, 2, 0)],
     ids=["one entry", "several entries", "compacted", "replaced by a snapshot", "the state was rewound"],
 )
-def test_snapshot_step_size_counts_only_entries_applied_since_the_last_step_and_still_in_the_log(core, base, applied, entries):
+def test_snapshot_step_size_counts_only_entries_applied_since_the_last_step_and_still_in_the_log(
+    core, base, applied, entries
+):
     log = core.Log()
     for _ in range(10):
         log.append(1, TRANSITION, bytes(100))

@@ -870,7 +870,9 @@ def test_restarted_on_disk_machine_is_given_only_the_entries_that_it_lacks(core:
 @pytest.mark.slow
 @pytest.mark.usefixtures("has_seals")
 @pytest.mark.parametrize("loses_outcomes", [False, True])
-def test_on_disk_machine_ahead_of_the_log_replay_causes_no_wrong_snapshot_or_false_divergence(core: Any, loses_outcomes) -> None:
+def test_on_disk_machine_ahead_of_the_log_replay_causes_no_wrong_snapshot_or_false_divergence(
+    core: Any, loses_outcomes
+) -> None:
     """After a restart, an on-disk machine's state is ahead of the entries, which are replayed a few at a time."""
     world = DiskWorld(core, Settings(snapshot_entries=0, max_append_bytes=200))
     leader = world.elect()
