@@ -231,7 +231,7 @@ def test_class_used_in_a_method_of_a_declared_type_is_declared_automatically():
     assert [*one.machine.types.classes()] == ["Helper", "Pair"]
 
 
-def test_read_before_protocol_3_returns_a_declared_iterable_object_without_iterating_it():
+def test_read_before_the_first_seal_returns_a_declared_iterable_object_without_iterating_it():
     @dataclass
     class Cursor:
         at: Fraction

@@ -647,7 +647,7 @@ def test_upgrade_succeeds_if_new_attributes_and_fields_were_removed_again_before
 
 
 @EARLIER
-def test_before_protocol_3_a_new_field_does_not_affect_the_checksum_of_a_write():
+def test_before_the_first_seal_a_new_field_does_not_affect_the_checksum_of_a_write():
     old, sums = with_row(row_class("eq")), []
     for subject in (sealed(old, edition("", row_class("eq", "seq"), number=2)), sealed(old, type(old))):
         take = driven(subject).effects_for(False)

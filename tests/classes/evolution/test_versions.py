@@ -75,7 +75,7 @@ def started(kind, version=2):
     return member
 
 
-def test_before_protocol_3_replicas_of_two_class_versions_agree_throughout_an_upgrade():
+def test_before_the_first_seal_replicas_of_two_class_versions_agree_throughout_an_upgrade():
     old, new = shop(1), shop(2)
     first = Member(old, started(old))
     first.applier.set_sealed(False)

@@ -280,7 +280,7 @@ class Office(raftplug.Replicated):
         self.fees.rate += 1
 
 
-def test_schema_includes_the_defaults_of_a_nested_object_even_before_protocol_3(caplog):
+def test_schema_includes_the_defaults_of_a_nested_object_even_before_the_first_seal(caplog):
     machine = attached(Office())
     machine.effects_for(False)  # As at a node's start, before the log is read.
     shape = ClassSchema.decode(machine.own_schema())

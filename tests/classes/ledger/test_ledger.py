@@ -75,7 +75,7 @@ def test_full_quota_evicts_no_idempotency_key_and_quota_exceeded_is_not_cached(d
     assert once(driven, "39", "add", "tea") == 1 + max(each for each in outcomes if type(each) is int)
 
 
-def test_idempotency_keys_are_rejected_before_protocol_3():
+def test_idempotency_keys_are_rejected_before_the_first_seal():
     single = Driven(Cart)
     single.machine.effects_for(False)
     assert once(single, "k", "add", "tea")[0] == single.outcome("apply", {calls.RECEIVE: 1})[0] == "ValueError"
@@ -201,7 +201,7 @@ def test_message_ids_increase_with_the_log_index():
     assert ids == sorted(set(ids))
 
 
-def test_before_protocol_3_receive_is_rejected_until_the_first_message_is_emitted():
+def test_before_the_first_seal_receive_is_rejected_until_the_first_message_is_emitted():
     post = Driven(Post)
     post.machine.effects_for(False)
     post.at.history_bytes = 500

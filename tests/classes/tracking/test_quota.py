@@ -256,7 +256,7 @@ def test_periodic_timer_keeps_running_while_the_state_is_over_the_quota():
     assert one.machine.subject.runs == 6
 
 
-def test_before_protocol_3_the_state_size_is_measured_but_the_quota_is_not_enforced():
+def test_before_the_first_seal_the_state_size_is_measured_but_the_quota_is_not_enforced():
     one = Driven(Graph)
     one.machine.effects_for(False)
     one.at.max_state_bytes = 1_000

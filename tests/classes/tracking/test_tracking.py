@@ -375,7 +375,7 @@ def test_writing_through_vars_to_an_unchanged_stored_object_raises_type_error():
 
 
 @pytest.mark.parametrize("has_seals", [False, True])
-def test_assigning_a_stored_tuple_copies_it_only_before_protocol_3(has_seals):
+def test_assigning_a_stored_tuple_copies_it_only_before_the_first_seal(has_seals):
     driven(subject := Holder()).effects_for(has_seals)
     subject.run("s.a, s.b = (1, 2), (Color.RED,)")
     subject.run("s.c, s.d = s.a, s.b")
@@ -441,7 +441,7 @@ def test_named_tuple_subclass_instance_keeps_its_identity_across_calls(monkeypat
     assert subject.a is subject.b
 
 
-def test_using_an_attrs_object_stored_before_protocol_3_as_a_key_fails_and_suggests_a_copy(monkeypatch):
+def test_using_an_attrs_object_stored_before_the_first_seal_as_a_key_fails_and_suggests_a_copy(monkeypatch):
     subject = holder(monkeypatch, attrs.make_class("Own", ["a"], frozen=True, unsafe_hash=True))
     driven(subject).effects_for(False)
     subject.run("s.a = Own(1)")
@@ -451,7 +451,7 @@ def test_using_an_attrs_object_stored_before_protocol_3_as_a_key_fails_and_sugge
             subject.run("s.b = {s.a}")
 
 
-def test_storing_another_replicated_object_is_accepted_before_protocol_3(monkeypatch):
+def test_storing_another_replicated_object_is_accepted_before_the_first_seal(monkeypatch):
     monkeypatch.setitem(NAMES, "other", other := Holder())
     driven(subject := Holder()).effects_for(False)
     subject.run("s.value = other")
