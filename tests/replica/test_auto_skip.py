@@ -17,7 +17,7 @@ import pytest
 
 import raftplug
 from raftplug import Settings, StateMachine, codec
-from raftplug._base.constants import SESSION_TRANSITION
+from raftplug._base.constants import LEADER, SESSION_TRANSITION
 from raftplug._machine.failures import may_be_poison
 from raftplug._util.foreign import described
 from raftplug.errors import LocalFailure, OutOfSpace, StateDamaged, TransitionFailed
@@ -438,6 +438,43 @@ def test_a_write_is_not_skipped_if_it_was_logged_during_the_removal_of_its_execu
     if restarts:  # The snapshot of a graceful shutdown replaces the log that has the removal.
         site.stop()
         site.start("n2", "n3")
+    site.check_holds_without_a_skip("does not show that the removal of n1 was committed")
+
+
+def test_a_write_is_not_skipped_if_a_removed_member_was_elected_again_and_logged_it(site):
+    """n1 has its removal and the proof in its log, but restarts without knowing that they are committed."""
+
+    def raft_of(id):
+        return site.nodes[id]._runtime.loop.drivers["a"].raft
+
+    def lose_messages(is_lost):
+        site.hub.drop = lambda source, target, message: is_lost({source, target}) or drop(source, target, message)
+
+    drop = site.hub.drop
+    site.client().transfer_leadership("n2", timeout=TIMEOUT_S)
+    site.sleep(2)
+    site.cut.add("n1")
+    site.client().change_members("remove", "n1", timeout=TIMEOUT_S)
+    site.sleep(0.02)
+    removed = raft_of("n1")
+    site.nodes["n1"].is_killed = True  # It must not save a final snapshot when it learns of its removal.
+    site.cut.clear()
+    site.until(lambda: removed.stable == raft_of("n2").log.last_index)
+    site.kill("n1")
+
+    lose_messages(lambda link: link == {"n2", "n3"})
+    site.sleep(3)
+    site.start("n1")
+    lose_messages(lambda link: link == {"n2", "n3"} or ("n1" in link and raft_of("n1").role == LEADER))
+    site.until(lambda: raft_of("n1").role == LEADER)
+
+    def propose_before_the_first_commit(item):
+        future = site.nodes["n1"].propose(item)
+        site.sleep(0.01)
+        site.hub.drop = drop
+        return future
+
+    site.acknowledge_on_the_leader_only(propose_before_the_first_commit)
     site.check_holds_without_a_skip("does not show that the removal of n1 was committed")
 
 

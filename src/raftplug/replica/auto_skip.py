@@ -123,7 +123,9 @@ class SkipGuard:
 
     The log does not show when an entry was committed.  But a seal (an entry with outcome checksums) and a decision each
     name an index that the leader had applied, so that index was committed before they were logged.  The guard uses such
-    an entry as *proof* that the last removal of a member was committed.  Event loop thread only.
+    an entry as *proof* that the last removal of a member was committed.  A proof counts only for the term of the index
+    that it names, because a removed member that restarts without its commit index can win a later term.
+    Event loop thread only.
 
     Args:
         context: what the parts of a replica share.
@@ -135,9 +137,9 @@ class SkipGuard:
         self._raft = context.raft
         self._applier = applier
         self._record = replay.record
-        # The configuration of the last applied entry, and the index of its first proof, which outlives a compaction.
+        # The configuration of the last applied entry, and its first proof's index by term, which outlives a compaction.
         self._configuration: Configuration | None = None
-        self._proof = NEVER
+        self._proofs: dict[int, int] = {}
         self._proven_to: list[tuple[int, int]] = []  # Each member's `stamp` when this leader last logged a proof.
 
     def stamp(self, id: Id) -> tuple[int, int]:
@@ -154,14 +156,17 @@ class SkipGuard:
         configuration = raft.configuration_at(max(self._applier.applied, self._record.last))
         if configuration is not self._configuration:
             self._configuration = configuration
-            self._proof = NEVER
-        if self._proof != NEVER or not configuration.departed:
+            self._proofs = {}
+        if not configuration.departed or raft.term in self._proofs:
             return
+        base_term = log.term_at(log.base_index)
+        self._proofs = {term: at for term, at in self._proofs.items() if term >= base_term}
         named = [(at, seal.sums.index) for at, seal in seals_in(log, log.base_index, raft.commit)]
         named += [(at, index) for at, _, index in decisions_in(log, log.base_index + 1, raft.commit)]
         for at, index in named:
             if index >= log.base_index and raft.configuration_at(index) is configuration:
-                self._proof = min(self._proof, at)
+                term = log.term_at(index)
+                self._proofs[term] = min(self._proofs.get(term, NEVER), at)
 
     def owes_proof(self) -> bool:
         """Return whether this leader must now log a proof that the last removal was committed, and assume that it does.
@@ -170,7 +175,10 @@ class SkipGuard:
         """
         raft = self._raft
         configuration = raft.configuration
-        if raft.role != LEADER or not configuration.departed or self._applier.applied < raft.configuration_index:
+        if raft.role != LEADER or not configuration.departed:
+            return False
+        applied = self._applier.applied
+        if applied < raft.configuration_index or raft.log.term_at(applied) != raft.term:
             return False
         stamps = [(raft.configuration_index, 0), *map(self.stamp, configuration.members())]
         is_owed = stamps != self._proven_to
@@ -192,8 +200,8 @@ class SkipGuard:
             return f"{listed(map(str, removed))} may have executed it before being removed or replaced"
         self.watch()
         departed = self._raft.configuration_at(index).departed
-        if departed and self._proof > index:
-            # A member can lead until its removal is committed, so it may have logged and acknowledged the entry.
+        if departed and self._proofs.get(self._raft.log.term_at(index), NEVER) > index:
+            # A member can lead until it knows that its removal is committed, so it may have acknowledged the entry.
             return f"the log does not show that the removal of {listed(departed)} was committed before it"
         return None
 
