@@ -227,14 +227,14 @@ HAZARDS = {
         "sys.getsizeof(self.items)",
         "locale.getlocale()",
     ],
-    ("bypasses raftplug's change tracking", ALL): [
+    ("bypasses the tracking", ALL): [
         "heapq.heappush(self.items, 1)",
         "list.append(self.items, 1)",
         "dict.__setitem__(vars(self), 'a', 1)",
         "object.__setattr__(self, 'a', 1)",
         "heapq.heapify(self.items)",
     ],
-    ("store the value in an instance attribute", ALL): [
+    ("keep the value in an attribute", ALL): [
         "global total\ntotal += 1",
         "SEEN.append(1)",
         "RATES['USD'] = 2",
@@ -261,7 +261,7 @@ HAZARDS = {
         "Shop.LIMITS.update(b=1)",
         "for each in TEMPLATE['tags']:\n    SEEN.append(each)",
     ],
-    ("store the value in an instance attribute", (11, 12)): [
+    ("keep the value in an attribute", (11, 12)): [
         "rates = RATES\nrates['a'] = order",
         "rates = RATES\nrates[order] = order",
         "self.order = (order, seen.append(1))",
@@ -269,7 +269,7 @@ HAZARDS = {
         "for each in self.items: seen.append(each)",
         "config = CONFIG\nconfig.limit = order",
     ],
-    ("store the value in an instance attribute", ()): [
+    ("keep the value in an attribute", ()): [
         "rates, other = RATES, 1\nrates.clear()",
         "seen += [1]",
         "(SEEN\n    .append(1))",
@@ -394,15 +394,15 @@ HAZARDS = {
         "list(GRANTS['admin'])",
         "object.__repr__(self)",
     ],
-    ("pass an explicit time zone", ALL): [
+    ("name a time zone", ALL): [
         "dt.fromtimestamp(1)",
         "logged.now().astimezone()",
         "datetime.date.fromtimestamp(1)",
         "(logged.now()\n    .astimezone())",
         "at = logged.now()\nself.order = (order, at.astimezone())",
     ],
-    ("pass an explicit time zone", (11, 12)): ["dt.fromtimestamp(timestamp=1)"],
-    ("pass an explicit time zone", ()): ["dt.fromtimestamp(1, tz=None)", "logged.now().astimezone(None)"],
+    ("name a time zone", (11, 12)): ["dt.fromtimestamp(timestamp=1)"],
+    ("name a time zone", ()): ["dt.fromtimestamp(1, tz=None)", "logged.now().astimezone(None)"],
     ("localcontext", ALL): ["decimal.getcontext().prec = 3"],
     ("one call at a time", ALL): ["threading.current_thread()"],
     ("one call at a time", ()): ["threading.get_ident()"],

@@ -81,7 +81,7 @@ def test_error_for_logged_serial_in_init_suggests_call_later_and_the_advice_work
 
     with pytest.raises(raftplug.errors.InvalidArgument, match=r"call_later\(0, "):
         Early()
-    with pytest.raises(raftplug.errors.UnsafeCode, match=r"__init__ cannot use logged time.*call_later\(0, "):
+    with pytest.raises(raftplug.errors.UnsafeCode, match=r"__init__ has no time.*call_later\(0, "):
         type("Unsafe", (Book,), {"__init__": lambda self: setattr(self, "serials", [id(self)]), "__module__": __name__})
     (node := Driven(Late)).sleep(0.001)
     assert node.read("", "get") == [1]

@@ -10,7 +10,7 @@ from raftplug.errors import ReadOnlyState, UnsafeCode
 
 
 def test_unsafe_code_error_for_a_clock_recommends_logged_time_for_reads_too():
-    with pytest.raises(UnsafeCode, match=r"logged\.time\(\), even in read methods"):
+    with pytest.raises(UnsafeCode, match=r"logged\.time\(\), also in reads"):
 
         class Limiter(raftplug.Replicated):
             last: float = 0.0

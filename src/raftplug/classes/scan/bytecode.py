@@ -394,7 +394,7 @@ class Code:
         sets_global = step.opname in ("STORE_GLOBAL", "DELETE_GLOBAL")
         sets_closure = step.opname == "STORE_DEREF" and step.argval in self._outer
         if sets_global or sets_closure:
-            self._report(f"a change to the variable {step.argval}", hazards.IN_STATE)
+            self._report(f"a change of the variable {step.argval}", hazards.IN_STATE)
             return
         has_column = step.start[1] is not None  # Without columns, expressions on one line are indistinguishable.
         if step.start not in self._outside or not has_column:
@@ -413,7 +413,7 @@ class Code:
     def _check_local_time(self, call: Step) -> None:
         method = self._methods.pop(call.start, "")
         if (method, _argument_count(call)) in _LOCAL_TIME:
-            self._report("a conversion to local time", "it depends on the host's time zone; pass an explicit time zone")
+            self._report("a conversion to local time", "it depends on the host; name a time zone")
 
     def _note_container(self, name: str, value: Any) -> None:
         """If `value`, which is outside the replicated state, is a container, add it to the scan's `containers`.
@@ -424,7 +424,7 @@ class Code:
             self._scan.containers.setdefault(id(value), (name, value))
 
     def _report_change(self, name: str) -> None:
-        self._report(f"a change to {name}, which is not tracked", hazards.IN_STATE)
+        self._report(f"a change of {name}, which is not tracked", hazards.IN_STATE)
 
     def _report(self, what: str, advice: str) -> None:
         if self.caller is None:

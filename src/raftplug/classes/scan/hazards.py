@@ -23,19 +23,19 @@ from typing import Any, Final
 
 from raftplug._util.sources import MUTATORS
 
-CLOCK: Final = "use raftplug.logged.now() or raftplug.logged.time(), even in read methods that compare stored times"
+CLOCK: Final = "use raftplug.logged.now() or raftplug.logged.time(), also in reads that compare with this time"
 RANDOM: Final = "use raftplug.logged.random()"
-ARGUMENT: Final = "call this outside the replicated method, and pass the result as an argument"
-IN_STATE: Final = "store the value in an instance attribute that __init__ assigns"
+ARGUMENT: Final = "do that in the caller, and pass the result as an argument"
+IN_STATE: Final = "keep the value in an attribute that __init__ assigns"
 # `logged` also raises this text inside state machines, so it may be in logged outcomes and must not change.
 IN_INIT: Final = "set the value in a replicated method, or in a timer of __init__: logged.call_later(0, self._begin)"
 _UUID: Final = "use raftplug.logged.uuid4()"
-_TRACKING: Final = "it bypasses raftplug's change tracking; assign to the attribute or item instead"
+_TRACKING: Final = "it bypasses the tracking of changes; assign to the attribute or the item"
 
 _BY_MODULE: Final = {
     "time": CLOCK,
-    "_heapq": "it bypasses raftplug's change tracking; use the function of the same name in raftplug.heaps",
-    "threading": "remove it: a node executes one call at a time",
+    "_heapq": "it bypasses the tracking of changes; use the function of the same name in raftplug.heaps",
+    "threading": "remove it: a node makes one call at a time",
     **dict.fromkeys(("secrets", "numpy.random", "faker"), RANDOM),
     **dict.fromkeys(
         (
@@ -52,11 +52,11 @@ _BY_NAME: Final = {
     **dict.fromkeys(("posix.urandom", "posix.getrandom", "random.SystemRandom"), RANDOM),
     **dict.fromkeys(("io.open", "codecs.open", "gzip.open", "pathlib.Path", "builtins.input"), ARGUMENT),
     **dict.fromkeys(("pathlib._local.Path", "uuid.getnode", "builtins.eval", "builtins.exec"), ARGUMENT),
-    "builtins.hash": "its result differs between processes; use hashlib or zlib.crc32",
-    "builtins.id": "its result differs between processes; use raftplug.logged.serial() or a counter in the state",
+    "builtins.hash": "it differs between processes; use hashlib or zlib.crc32",
+    "builtins.id": "it differs between processes; use raftplug.logged.serial() or a counter in the state",
     "builtins.globals": IN_STATE,
     **dict.fromkeys(
-        ("decimal.getcontext", "decimal.setcontext"), "each thread has its own context; use decimal.localcontext()"
+        ("decimal.getcontext", "decimal.setcontext"), "the context belongs to a thread; use decimal.localcontext()"
     ),
 }
 # These functions are in hazardous modules, but give the same result on every replica.
@@ -116,7 +116,7 @@ def hazard(value: Any, in_constructor: bool = False, is_thorough: bool = False) 
     if isinstance(owner, type) and issubclass(owner, datetime.date) and value.__name__ in ("now", "utcnow", "today"):
         return CLOCK
     if _is_time_of_import(value, is_thorough):
-        return f"it looks like a timestamp taken at import; {CLOCK}"
+        return f"it looks like the time of the import; {CLOCK}"
     if value is os.environ:
         return ARGUMENT
     if _keeps_own_state(value, owner, is_thorough):
@@ -129,7 +129,7 @@ def hazard(value: Any, in_constructor: bool = False, is_thorough: bool = False) 
     if builtin_class is not None and value.__name__ in MUTATORS:
         return _TRACKING
     if isinstance(value, functools.cached_property):
-        return "its cached value is not part of the state; use @property"
+        return "its value is no part of the state; use @property"
     return _listed_advice(value, is_thorough)
 
 

@@ -96,7 +96,7 @@ class _Search:
                 dicts[step] = text
             changed = _changed_by(step, function)
             if changed in dicts:
-                what = f"a change to {dicts[changed]}, which is not tracked"
+                what = f"a change of {dicts[changed]}, which is not tracked"
                 self.findings[Finding(code.co_filename, step.line, what, _ADVICE)] = None
             if step.opname in ("STORE_FAST", "STORE_DEREF"):
                 aliases[step.argval] = dicts.get(step.inputs[0], "") if step.inputs else ""

@@ -69,6 +69,7 @@ def require_safe(kind: type, scan: Scan, declared: Iterable[type] = ()) -> None:
         findings = list(scan.findings)
         is_refused = bool(findings)
     if is_refused:
+        # A nested class raises this inside a state machine, which stores it.  So no finding's text may change.
         raise UnsafeCode(f"{kind.__name__} would give replicas different states:{_listed(findings)}")
     writes: list[Finding] = []
     with suppress(Exception):  # This search only warns, so its failure must not affect the class either.
@@ -83,5 +84,5 @@ def _listed(findings: list[Finding]) -> str:
     """Format the first `_MAX_FINDINGS` findings for a message, one per line, followed by general advice."""
     lines = "".join(f"\n  {finding}" for finding in findings[:_MAX_FINDINGS])
     if any("raftplug.logged." in finding.advice for finding in findings):
-        lines += f"\nThe state machine's __init__ cannot use logged time or randomness: {IN_INIT}."
-    return f"{lines}\nIf this code affects neither the state nor a result, mark its function with @raftplug.unchecked."
+        lines += f"\nThe machine's __init__ has no time and no randomness: {IN_INIT}."
+    return f"{lines}\nMark a function with @raftplug.unchecked if this affects neither the state nor a result."

@@ -293,11 +293,7 @@ class Scan:
                 is_cache = isinstance(member, functools.cached_property) or hasattr(type(member), "cache_info")
                 if is_cache and can_change:
                     place = _place_of(getattr(member, "func", member))
-                    self.add(
-                        place,
-                        f"the cache of {owner.__name__}.{name}",
-                        "it could return stale values after the state changes; remove it",
-                    )
+                    self.add(place, f"the cache of {owner.__name__}.{name}", "it would outlast changes; remove it")
                 is_implicit = name.startswith("__") and name not in (*INITIALIZERS, *_NOT_IMPLIED)
                 if name in self._attribute_names or (is_implicit and type(member) is FunctionType):
                     self._use_member(owner, name)
