@@ -133,7 +133,7 @@ class MemberChanges:
         """Warn or raise if node `id` does not run all the groups that it is about to join, unless --force is given."""
         new = {group for group, members in groups.items() if str(id) not in _ids(members)}
         if new and not self._force and (lacking := new.intersection(self._not_run_by(id) or ())):
-            text = f"{id} does not run {listed(lacking)}: update its configuration and restart it"
+            text = f"{id} does not run {listed(lacking)}: add the missing groups to its configuration and restart it"
             if not self._are_named and len(self._groups) > 1:  # The change would complete in only some groups.
                 raise InvalidArgument(f"{text}, name other groups with --group, or use --force")
             output.note(text)

@@ -131,7 +131,8 @@ def command(
     sources = [sys.stdin.buffer if file == "-" else file for file in files]
     if not archives and (before is not None or machine or pairs or save or any(only.values())):
         raise InvalidArgument(
-            "--before, --save and state machine options apply only when replaying an archive: add --archive DIR"
+            "--before, --save, the choice of a state machine and its options apply only when replaying an archive: "
+            "add --archive DIR"
         )
     point = None if before is None else parse_point(before)
     reached = {}

@@ -364,7 +364,7 @@ def _silent_row(
     announced = f"it announced itself {(age_ms or 0) / 1000:.0f} s ago"
     code = "node_unreachable"
     if hear:
-        text = f"running, but unreachable from this client: it responds to {_named(hear)}"
+        text = f"running, but unreachable from this client: its messages reach {_named(hear)}"
     elif not miss:
         code, text = "node_silent", f"no answer; {announced}" if fresh else "no answer"
     elif fresh and contact_ms is not None and (age_ms or 0) + _SINCE_MS < contact_ms:

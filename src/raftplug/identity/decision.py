@@ -43,7 +43,7 @@ from raftplug.wire.directory_record import NodeRecord, RunHistory
 
 _WATCH: Final = Wait("checking which nodes are running", is_brief=True)
 ID_IN_USE: Final = "node {} is running with another data directory: stop it, or give this node another id"
-_COPY: Final = "node {} is running, and this data directory is a copy of that node's, or has the same node id"
+_COPY: Final = "node {} is running, and this data directory is a copy of that node's, or another one with its id"
 _FORK: Final = "this data directory was used under another prefix while its cluster kept running here, so one is a copy"
 _BARRED: Final = (
     "this data directory is still refused, because it lost a conflict with another cluster under this prefix"

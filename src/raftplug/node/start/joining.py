@@ -423,7 +423,7 @@ class Joining:
         match answer.result(0):
             case [state, _] if state == JoinState.ADMITTED:
                 del self._applications[group]
-                _logger.info("group %s: %s was admitted, and is catching up", group, self._id)
+                _logger.info("group %s: %s was admitted, and catches up", group, self._id)
             case [state, str(reason)]:
                 application.reason = reason
                 application.taken = application.taken + 1 if state == JoinState.TAKEN else 0

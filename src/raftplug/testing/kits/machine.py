@@ -212,7 +212,8 @@ class _Kit:
     def no_source_is_used(self) -> None:
         if self._written.sources:
             raise CheckFailed(
-                f"{self._written.sources[0]}: replicas would get different values; use the `at` argument of apply_at"
+                f"{self._written.sources[0]}: replicas would get different values; "
+                "use the `at` argument (of apply_at or tick, for example)"
             )
 
     def other_processes(self) -> None:
