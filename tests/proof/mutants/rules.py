@@ -6,7 +6,7 @@ RAFT = "core/raft.py"
 CONFIGURATION = "core/configuration.py"
 CORE_PY = "core/log.py"
 _RULE = "tests/proof/test_rules.py::test_"
-_REPAIR = _RULE + "a_replica_that_repairs_its_log_"
+_REPAIR = _RULE + "repairing_replica_"
 _NOTICE = "tests/proof/test_removal_notice.py::test_"
 _SHIPPED = "tests/proof/test_known_bugs.py::test_"
 _STORY = "tests/proof/test_scenarios.py::test_raft_scenario_matches_its_transcript"
@@ -595,7 +595,7 @@ MUTANTS = (
         "if last >= self.repairing or",
         "if last > 0 or",
         faults=("rotten_follower", "bit_flip", "crash"),
-        tests=(_REPAIR + "elects_nobody_who_lacks_what_it_acknowledged[python]",),
+        tests=(_REPAIR + "does_not_help_elect_a_leader_that_lacks_its_lost_entries[python]",),
     ),
     Mutant(
         "a repair ends with any entry of the term in which it was acknowledged",
@@ -603,7 +603,7 @@ MUTANTS = (
         "Raft._check_repair",
         "> self.repair_term",
         ">= self.repair_term",
-        tests=(_REPAIR + "elects_nobody_who_lacks_what_it_acknowledged[python]",),
+        tests=(_REPAIR + "does_not_help_elect_a_leader_that_lacks_its_lost_entries[python]",),
     ),
     Mutant(
         "a leader takes a repair for a loss",
@@ -611,7 +611,7 @@ MUTANTS = (
         "Raft._on_append_response",
         "if message.repair_bound() and not agrees:",
         "if False:",
-        tests=(_REPAIR + "gets_it_from_the_leader_and_votes_again[python-2]",),
+        tests=(_REPAIR + "gets_its_lost_entries_from_the_leader_and_can_be_elected[python-2]",),
     ),
     Mutant(
         "a doubt outlasts the answer that settles it",
