@@ -303,13 +303,8 @@ def test_a_record_behaves_as_in_plain_python(case, is_keyed, imported, tmp_path)
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("case", CACHING)
-<<<<<<< ours
 def test_stored_class_with_a_cached_member_is_rejected_with_the_reason(case, imported):
-    with pytest.raises(RaftplugError, match=r"cache .*outlast changes|not part of the state; use @property"):
-=======
-def test_a_record_with_a_cache_is_refused_with_the_reason(case, imported):
     with pytest.raises(RaftplugError, match=r"cache .*outlast changes|no part of the state; use @property"):
->>>>>>> theirs
         imported(GRID[case] + SHELF).Shelf()
 
 
