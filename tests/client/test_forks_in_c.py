@@ -146,7 +146,7 @@ keep_busy()
 @pytest.mark.every_commit
 @pytest.mark.skipif(not shutil.which("uwsgi"), reason="uwsgi is not installed")
 @pytest.mark.parametrize("options", [[], ["--master", "--threads", "2"]])
-def test_the_workers_of_uwsgi_start_while_a_client_is_busy(valkey_server, tmp_path, options):
+def test_uwsgi_workers_start_while_the_master_has_a_busy_client(valkey_server, tmp_path, options):
     url, application = valkey_server.url, tmp_path / "application.py"
     application.write_text(APPLICATION.format(url=url))
     command = ["uwsgi", "--socket", f"127.0.0.1:{free_ports(1)[0]}", "-H", sys.prefix, "--wsgi-file", application]

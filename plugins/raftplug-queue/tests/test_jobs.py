@@ -38,6 +38,14 @@ def test_with_block_deletes_the_job_on_success_and_releases_it_on_an_exception(t
     three.wait_until(lambda: not jobs.stats().waiting)
 
 
+@pytest.mark.parametrize(("method", "state"), [("release", "ready"), ("bury", "buried")])
+@pytest.mark.parametrize(("given", "expected"), [(None, 7), (3, 3)])
+def test_release_and_bury_change_the_priority_only_if_one_is_given(jobs, method, state, given, expected):
+    id = jobs.put("x", priority=7)
+    getattr(jobs.reserve(), method)(priority=given)
+    assert (jobs.peek(id).state, jobs.peek(id).priority) == (state, expected)
+
+
 def test_job_stays_reserved_beyond_its_ttr_only_inside_a_with_block(jobs):
     jobs.put("kept", ttr=4)
     jobs.put("dropped", ttr=5)
