@@ -164,7 +164,7 @@ def test_rehearse_passes_for_compatible_code_with_the_backup_on_stdin(backup):
 
 
 def test_rehearse_warns_if_the_machines_name_differs_from_the_backups(backup):
-    assert "only with `renamed`" in rehearse(backup, "--group", "items=kv").stderr
+    assert "needs --renamed" in rehearse(backup, "--group", "items=kv").stderr
 
 
 @pytest.mark.slow
@@ -231,4 +231,4 @@ def test_rehearse_does_not_import_a_machine_module_named_in_the_backup(backup, m
     name = MachineName("support.carts:Cart", ("Cart",))
     monkeypatch.setattr("raftplug.rehearsal.replica.description_of", lambda _: Description(name))
     done = rehearse(backup, "--group", "one")
-    assert done.exit_code == 2 and "names no plugin" in done.stderr
+    assert done.exit_code == 2 and "which code to load" in done.stderr

@@ -58,7 +58,7 @@ def refuse_beside(groups: Sequence[str], **given: Any) -> None:
             )
             living = next(filter(has_quorum, _statuses(cluster, groups) if groups else ()), None)
     except RaftplugError as error:
-        output.note(f"no quorum was seen: {error}")
+        output.note(f"no quorum was seen, but the check for a running cluster could not be completed: {error}")
     if living:
         nodes = listed(str(node["id"]) for node in living["nodes"] if node["role"])
         raise InvalidArgument(_REFUSAL.format(group=living["group"], nodes=nodes))

@@ -93,8 +93,8 @@ def command(
         _show_archive(directories, group, selection, as_json)
     elif len(directories) > 1 or start is not None or isinstance(end, datetime):
         raise InvalidArgument(
-            f"{others[0]} has no archived entries: to filter by time or read several directories, pass the nodes' "
-            "archive_dir"
+            f"{others[0]} has no archived entries: to filter by time or read several directories, give archive "
+            "directories (the paths in the nodes' archive_dir setting) instead of data directories"
         )
     else:
         _show_data_directory(others[0], group, selection, as_json)

@@ -204,7 +204,7 @@ def transfer(id: Id | None, target: options.Target, timeout: float, as_json: boo
 
 
 _WHAT_IS_LOST: Final = """\
-This makes {id} the only voter of every group in {data_dir}, using only the data in that directory:
+This makes node {id} the only voter of every group in data directory {data_dir}, using only the data stored there:
 - Any write stored only on the lost nodes is lost, even if it was acknowledged.
 - Uncommitted entries in this node's log become committed.
 Use the node with the longest log: compare the nodes with `raftplug verify` or `raftplug status`.

@@ -155,8 +155,8 @@ def plugin_of(backup: Backup) -> str:
     name = recorded(backup)
     if name is None or not name.plugin or is_import_path(name.plugin):  # Never import a module named by a backup.
         raise InvalidArgument(
-            f"the backup names no plugin for group {backup.group!r}: give --group {backup.group}=MACHINE, where "
-            f"MACHINE is an installed state machine or MODULE:{name or 'CLASS'}"
+            f"cannot tell from the backup which code to load for group {backup.group!r}: give "
+            f"--group {backup.group}=MACHINE, where MACHINE is an installed state machine or MODULE:{name or 'CLASS'}"
         )
     return name.plugin
 

@@ -189,7 +189,8 @@ def command(
             others = (
                 f"restore {shlex.quote(save)} without --archive"
                 if save
-                else "the replay must reach the same entries (or replay once with --save, and restore that file there)"
+                else "the restore must end at the entry numbers shown above (or replay once with --save, and restore "
+                "that file there)"
             )
             click.echo(f"on the other hosts, {others}")
         click.echo("once the cluster is running, run `raftplug backup`: earlier backups belong to the old cluster")

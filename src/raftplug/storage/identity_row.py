@@ -32,7 +32,7 @@ _LENGTHS: Final = (5, 7, 9)  # Earlier releases stored fewer fields.
 def new_directory(where: str) -> WrongDirectory:
     """Return the error to raise when startup requires a used directory but finds a new one."""
     what = "start with bootstrap=True and peers= to create a cluster, or with join=True to join an existing one"
-    return WrongDirectory(f"{where} is new: {what}")
+    return WrongDirectory(f"{where} contains no node data. If the node is new: {what}")
 
 
 def identity_row(identity: Identity, heard: Sequence[PeerIncarnation]) -> Put:

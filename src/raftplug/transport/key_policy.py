@@ -65,5 +65,5 @@ def unsigned(url: str, keys: Sequence[Key]) -> str | None:
     has_access = "can write to this Redis" if require_key(url, keys) else f"can use this transport ({scheme}://)"
     return (
         f"no cluster key: frames are not signed, and any process that {has_access} is trusted. "
-        f"Set {VARIABLE} to a key; {HINT}"
+        f"Set {VARIABLE} to the key itself, not to a file name; {HINT}"
     )

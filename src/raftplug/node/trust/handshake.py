@@ -112,9 +112,10 @@ class Handshake:
             if kind == DISPLACED and body == incarnation(self.sender.directory_id, self.sender.nonce):
                 raise WrongDirectory(
                     f"the others know {id} by another data directory: this directory is new, outdated or a copy, so it "
-                    f"may lack entries that {id} has acknowledged. If the original directory is lost, run "
-                    f"`raftplug members replace {id} {id}`, and while that command waits, start the node with "
-                    "join=True on a new directory; or start it with auto_join=True on a new directory. "
+                    f"may lack entries that {id} has acknowledged. If the original directory is lost, start the node "
+                    "with auto_join=True on a new directory. "
+                    f"Alternatively, run `raftplug members replace {id} {id}` (the node keeps its id, so the id "
+                    "appears twice), and while that command waits, start the node with join=True on a new directory. "
                     "Keep the current directory until the node has caught up"
                 )
             if kind == RENEW:

@@ -126,7 +126,7 @@ def mistakes(entry: Entry, random: Random) -> list[Entry]:
 def shown(entry: Entry) -> str:
     """Describe an entry in a few words."""
     if entry[0] in (TRANSITION, SESSION_TRANSITION):
-        return f"transition {short(transition_of(entry), 200)}"
+        return f"the transition with value {short(transition_of(entry), 200)}"
     return "a tick" if entry[0] not in (NOOP, SESSION_OPEN) else "an entry without a transition"
 
 

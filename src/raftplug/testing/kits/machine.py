@@ -254,8 +254,12 @@ class _Kit:
             used.replay([*entries[place:], *entries[:place]][:place])
             both = [self._restored(source, place, replica) for replica in (Replica(self._make), used)]
             seen = [[replica.state(self._asked), replica.replay(entries[place:]), replica.state()] for replica in both]
-            if found := difference(seen[0], seen[1], "observed"):
-                raise CheckFailed(f"part of the previous state remains after restoring a snapshot: {found}")
+            names = ("the state", "the later results", "the final state")
+            if found := next(filter(None, map(difference, seen[0], seen[1], names)), None):
+                raise CheckFailed(
+                    "part of the previous state remains after restoring a snapshot: compared with a new replica "
+                    f"restored from the same snapshot, {found}"
+                )
 
     @staticmethod
     def _restored(source: Replica, place: int, replica: Replica) -> Replica:

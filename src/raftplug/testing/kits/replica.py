@@ -173,7 +173,11 @@ def difference(one: Any, other: Any, place: str) -> str | None:
     elif type(one) is type(other) is list:
         pairs = [(number, *both) for number, both in enumerate(zip_longest(one, other, fillvalue=_ABSENT))]
     elif one is _ABSENT or other is _ABSENT:
-        return f"{place} is {'new' if one is _ABSENT else 'missing'}: {short(other if one is _ABSENT else one)}"
+        return (
+            f"{place} should not exist, but is {short(other)}"
+            if one is _ABSENT
+            else f"{place} is missing: {short(one)}"
+        )
     else:
         return f"{place} is {short(other)}, not {short(one)}"
     return next(filter(None, (difference(a, b, f"{place}[{short(key)}]") for key, a, b in pairs)), None)
