@@ -17,7 +17,7 @@ import pytest
 
 import raftplug
 from raftplug import Settings, StateMachine, codec
-from raftplug._base.constants import LEADER, SESSION_TRANSITION
+from raftplug._base.constants import FOLLOWER, LEADER, SESSION_TRANSITION
 from raftplug._machine.failures import may_be_poison
 from raftplug._util.foreign import described
 from raftplug.errors import LocalFailure, OutOfSpace, StateDamaged, TransitionFailed
@@ -61,6 +61,7 @@ class Site(Deployment):
 
     def __enter__(self):
         super().__enter__().start()
+        self.heal = partial(setattr, self.hub, "drop", self.hub.drop)
         self.write("first")
         self.sleep(1)
         return self
@@ -82,6 +83,15 @@ class Site(Deployment):
 
     def leader(self):
         return self.until(lambda: next((id for id in self.running() if self.nodes[id].leader == id), None))
+
+    def raft(self, id):
+        return self.nodes[id]._runtime.loop.drivers["a"].raft
+
+    def lose_messages(self, is_lost):
+        """Also lose messages if `is_lost(source, target, message)`, until `heal` or the returned function is called."""
+        drop = self.hub.drop
+        self.hub.drop = lambda *route: is_lost(*route) or drop(*route)
+        return partial(setattr, self.hub, "drop", drop)
 
     def running(self):
         return [id for id, node in self.nodes.items() if node.failure is None]
@@ -407,10 +417,9 @@ def test_skip_blocked_by_a_removal_proceeds_only_once_all_members_restart_withou
     assert site.states() == [["first"]] * 2
 
 
-@pytest.mark.parametrize("settings", [ON, OFF], ids=["on", "off on the leader"])
 @pytest.mark.parametrize("restarts", [False, True])
-def test_a_write_is_not_skipped_if_it_was_logged_during_the_removal_of_its_executor(site, settings, restarts):
-    site.restart("n1", settings=settings)
+def test_a_write_is_not_skipped_if_it_was_logged_during_the_removal_of_its_executor(site, restarts):
+    site.restart("n1", settings=OFF)  # With `auto_skip`, it would not accept the write.
     site.client().transfer_leadership("n1", timeout=TIMEOUT_S)
     site.sleep(2)
     leader = site.nodes["n1"]
@@ -441,41 +450,93 @@ def test_a_write_is_not_skipped_if_it_was_logged_during_the_removal_of_its_execu
     site.check_holds_without_a_skip("does not show that the removal of n1 was committed")
 
 
-def test_a_write_is_not_skipped_if_a_removed_member_was_elected_again_and_logged_it(site):
-    """n1 has its removal and the proof in its log, but restarts without knowing that they are committed."""
+def remove_n1_and_restart_it_unaware(site, settings, meanwhile=lambda: None):
+    """Leave n1 running with its removal and the proof in its log, but without knowing that they are committed.
 
-    def raft_of(id):
-        return site.nodes[id]._runtime.loop.drivers["a"].raft
-
-    def lose_messages(is_lost):
-        site.hub.drop = lambda source, target, message: is_lost({source, target}) or drop(source, target, message)
-
-    drop = site.hub.drop
+    n2 and n3 cannot reach each other, so n1 will be elected again.
+    """
     site.client().transfer_leadership("n2", timeout=TIMEOUT_S)
     site.sleep(2)
     site.cut.add("n1")
     site.client().change_members("remove", "n1", timeout=TIMEOUT_S)
     site.sleep(0.02)
-    removed = raft_of("n1")
+    site.lose_messages(lambda source, target, _: {source, target} == {"n2", "n3"})
+    meanwhile()
     site.nodes["n1"].is_killed = True  # It must not save a final snapshot when it learns of its removal.
+    removed = site.raft("n1")
     site.cut.clear()
-    site.until(lambda: removed.stable == raft_of("n2").log.last_index)
+    site.until(lambda: removed.stable == site.raft("n2").log.last_index)
     site.kill("n1")
-
-    lose_messages(lambda link: link == {"n2", "n3"})
     site.sleep(3)
-    site.start("n1")
-    lose_messages(lambda link: link == {"n2", "n3"} or ("n1" in link and raft_of("n1").role == LEADER))
-    site.until(lambda: raft_of("n1").role == LEADER)
+    site.start("n1", settings=settings)
+    site.sleep(0.01)
+    return site.raft("n1")
+
+
+def test_a_write_is_not_skipped_if_a_removed_member_without_auto_skip_was_elected_again_and_logged_it(site):
+    n1 = remove_n1_and_restart_it_unaware(site, OFF)
+    resume = site.lose_messages(lambda source, target, _: "n1" in (source, target) and n1.role == LEADER)
+    site.until(lambda: n1.role == LEADER)
 
     def propose_before_the_first_commit(item):
         future = site.nodes["n1"].propose(item)
         site.sleep(0.01)
-        site.hub.drop = drop
+        resume()
         return future
 
     site.acknowledge_on_the_leader_only(propose_before_the_first_commit)
+    site.heal()
     site.check_holds_without_a_skip("does not show that the removal of n1 was committed")
+
+
+def test_a_removed_member_that_is_elected_again_does_not_acknowledge_the_retry_of_a_skipped_write(site):
+    futures = []
+
+    def propose():
+        futures.append(site.client().propose_async(BAD, timeout=4 * TIMEOUT_S))
+        site.sleep(0.01)
+
+    site.failures["n1"] = 0
+    n1 = remove_n1_and_restart_it_unaware(site, ON, propose)
+    site.lose_messages(lambda *route: {*route[:2]} <= set(IDS) and n1.role == LEADER and n1.transferee is None)
+    futures[0].add_done_callback(lambda _: site.cut.add("n1"))
+    site.until(lambda: n1.role == LEADER)
+    site.sleep(0.2)  # The client's retry reaches n1.
+    site.clock.start("stop", site.nodes.pop("n1").stop)  # During the leadership transfer, n1 does not step down.
+    site.sleep(5)
+    site.heal()
+    with pytest.raises(TransitionFailed, match="EntrySkipped"):
+        futures[0].result(TIMEOUT_S)
+
+
+class LateThird(Site):
+    """The leader does not hear from n3 during the bootstrap, so the log does not name the data directory of n3."""
+
+    def write(self, item):
+        if item == "first":
+            self.lose_messages(lambda source, *_: source == "n3" and (self.raft("n1").term or self.raft("n2").term))
+        return super().write(item)
+
+
+def test_a_leader_logs_its_data_directory_before_it_accepts_a_write(tmp_path):
+    """Otherwise an empty disk could take its place without a removal, and the others would skip that write."""
+    with LateThird(tmp_path) as site:
+        n3, first = site.raft("n3"), site.leader()
+        site.heal()
+        site.lose_messages(lambda source, _, message: source == first and n3.directory_id in bytes(message))
+        site.until(lambda: "first" in site.nodes["n3"].read(None, consistency="stale"))
+        site.kill(first)
+        resume = site.lose_messages(lambda source, *_: source == "n3" and n3.role in (FOLLOWER, LEADER))
+        site.until(lambda: n3.role == LEADER)
+        assert "n3" not in n3.configuration.directory_ids
+
+        future = site.nodes["n3"].propose("second", timeout=TIMEOUT_S)
+        site.sleep(0.01)
+        resume()
+        assert future.result(TIMEOUT_S) == 2
+        indexes = range(n3.log.base_index + 1, n3.log.last_index + 1)
+        written = next(index for index in indexes if b"second" in n3.log.payload_at(index))
+        assert "n3" in n3.configuration_at(written).directory_ids
 
 
 @pytest.mark.parametrize("restarts", [(), ("n2",), ("n2", "n3")])

@@ -3,12 +3,13 @@
 A replica that such a write has stopped *marks* the entry, reloads its state (`failure.py`), and *holds* (pauses) at the
 entry.  The group then decides to SKIP or KEEP the entry, as it does for an operator's marks: see `skips.py`.
 
-An operator may accept the risk of discarding a write that was acknowledged.  This setting must not, so it has two more
-conditions:
+An operator may accept the risk of discarding a write that was acknowledged.  This setting must not, so it has three
+more conditions:
 
 * `Marker` marks an entry only if this replica can prove that it has never executed the entry.
 * `SkipGuard` prevents SKIP if a former member may have executed the entry.  A mark does not record who made it, so this
   also applies to an operator's marks.
+* `Leadership` accepts writes only on a member whose loss `SkipGuard` would see as a removal.
 """
 
 from __future__ import annotations

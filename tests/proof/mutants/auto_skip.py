@@ -36,7 +36,20 @@ MUTANTS = (
         "SkipGuard.doubt",
         "self._proofs.get(self._raft.log.term_at(index), NEVER)",
         "min(self._proofs.values(), default=NEVER)",
-        tests=(_TESTS + "a_write_is_not_skipped_if_a_removed_member_was_elected_again_and_logged_it",),
+        tests=(
+            _TESTS + "a_write_is_not_skipped_if_a_removed_member_without_auto_skip_was_elected_again_and_logged_it",
+        ),
+    ),
+    Mutant(
+        "a leader with auto_skip accepts writes although its loss would not be a removal",
+        "replica/leader/leadership.py",
+        "Leadership.takes_proposals",
+        "if self.needs_directory and",
+        "if False and",
+        tests=(
+            _TESTS + "a_removed_member_that_is_elected_again_does_not_acknowledge_the_retry_of_a_skipped_write",
+            _TESTS + "a_leader_logs_its_data_directory_before_it_accepts_a_write",
+        ),
     ),
     Mutant(
         "auto_skip trusts a record that is behind a checkpoint",

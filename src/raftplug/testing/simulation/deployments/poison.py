@@ -167,6 +167,7 @@ class Poison:
         stage.fault("poison_removal", leader.id)
         raft = leader.driver().raft
         leader.may_be_removed = True
+        leader.driver().leadership.needs_directory = False  # Accept the write, as a leader without `auto_skip` would.
         self._operator.request_removal(leader)
         if stage.wait(TIMEOUT_MS, lambda: leader.id not in raft.configuration.members()) and leader.node:
             self._acknowledge_alone(leader)
