@@ -21,7 +21,7 @@ from raftplug._base.constants import FOLLOWER, LEADER, SESSION_TRANSITION
 from raftplug._machine.failures import may_be_poison
 from raftplug._util.foreign import described
 from raftplug.errors import LocalFailure, OutOfSpace, StateDamaged, TransitionFailed
-from raftplug.replica.skips import Skips
+from raftplug.replica.skips import SKIP, Skips, decisions_in
 from raftplug.storage.outcome_file import DirectoryOutcomeFile
 from raftplug.testing import VirtualCluster
 from support.deployment import IDS, Deployment, Ledger
@@ -507,6 +507,62 @@ def test_a_removed_member_that_is_elected_again_does_not_acknowledge_the_retry_o
     site.heal()
     with pytest.raises(TransitionFailed, match="EntrySkipped"):
         futures[0].result(TIMEOUT_S)
+
+
+def test_a_removed_member_that_is_added_again_does_not_execute_a_write_whose_skip_is_uncommitted(site):
+    """It never had to hold, and its final snapshot would keep the write."""
+
+    def has_skip(id):
+        log = site.raft(id).log
+        return any(verdict == SKIP for _, verdict, _ in decisions_in(log, log.base_index + 1, log.last_index))
+
+    def wait_briefly_for(condition):
+        for _ in range(5000):
+            if condition():
+                return
+            site.sleep(0.002)
+        pytest.fail("the scenario did not reach its next step in 10 s")
+
+    def add():
+        with raftplug.Client(site.url, "a") as client:
+            client.change_members("add", "n3", timeout=TIMEOUT_S)
+
+    others = {"n1", "n2"}
+    site.client().transfer_leadership("n1", timeout=TIMEOUT_S)
+    site.sleep(2)
+    site.failures["n3"] = 0
+    site.cut.add("n3")
+    site.client().change_members("remove", "n3", timeout=TIMEOUT_S)
+    site.sleep(0.05)
+    site.client().propose_async(BAD, timeout=TIMEOUT_S)
+    site.lose_messages(lambda *route: {*route[:2]} == others and has_skip(route[1]) and site.nodes[route[1]].is_leader)
+    wait_briefly_for(lambda: any(map(has_skip, others)))
+    site.clock.start("add", add)
+    wait_briefly_for(lambda: any("n3" in site.raft(id).configuration.members() for id in others))
+    site.cut.clear()
+    wait_briefly_for(lambda: has_skip("n3"))
+    site.sleep(0.02)
+    site.cut.add("n3")
+    site.heal()
+    began = site.clock.monotonic()
+    site.stop("n3")
+    assert site.clock.monotonic() - began < 5, "the shutdown waited for entries that the replica may not execute"
+    site.cut.clear()
+    site.start("n3")
+    assert site.states() == [["first"]] * 3
+
+
+def test_a_removed_member_that_is_added_again_catches_up_with_more_than_max_unapplied_bytes(tmp_path):
+    with Site(tmp_path, settings=Settings(auto_skip=1, max_unapplied_bytes=1 << 20)) as site:
+        site.client().transfer_leadership("n1", timeout=TIMEOUT_S)
+        site.kill("n3")
+        site.client().change_members("remove", "n3", timeout=TIMEOUT_S)
+        for _ in range(40):
+            site.write("x" * 200_000)
+        site.clock.start("add", partial(site.client().change_members, "add", "n3", timeout=TIMEOUT_S))
+        site.sleep(1)
+        site.start("n3")
+        assert list(map(len, site.states())) == [41] * 3
 
 
 class LateThird(Site):

@@ -8,7 +8,7 @@ more conditions:
 
 * `Marker` marks an entry only if this replica can prove that it has never executed the entry.
 * `SkipGuard` prevents SKIP if a former member may have executed the entry.  A mark does not record who made it, so this
-  also applies to an operator's marks.
+  also applies to an operator's marks.  It also keeps a former member from executing later entries.
 * `Leadership` accepts writes only on a member whose loss `SkipGuard` would see as a removal.
 """
 
@@ -185,6 +185,20 @@ class SkipGuard:
         is_owed = stamps != self._proven_to
         self._proven_to = stamps
         return is_owed
+
+    def last_allowed(self) -> int:
+        """Return the last index that this replica may apply; NEVER if the committed configuration includes it.
+
+        The group skips entries without asking a former member, which may later be added again with its state.  Once
+        that addition is committed, so is every decision that was made without this replica.
+        """
+        raft = self._raft
+        if raft.id in raft.configuration_at(max(raft.commit, raft.log.base_index)).members():
+            return NEVER
+        index = max(self._applier.applied, raft.log.base_index)
+        while index < raft.commit and raft.id in raft.configuration_at(index).members():
+            index = raft.log.find(CONFIGURATION, index + 1)
+        return index
 
     def is_sealed(self, index: int) -> bool:
         """Return whether the log has checksums of an entry's outcome, which show that some member has executed it."""

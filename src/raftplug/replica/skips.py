@@ -193,6 +193,10 @@ class Skips:
         loaded = min(applier.loaded, self._raft.snapshot_index)
         return max(loaded, applier.on_disk) < index <= applier.applied
 
+    def last_allowed(self) -> int:
+        """Return the last index that this replica may apply, or NEVER: see `SkipGuard.last_allowed`."""
+        return NEVER if self._guard is None else self._guard.last_allowed()
+
     def holds_at(self, index: int) -> bool:
         """Return whether an entry is marked to be skipped, and the group has not decided on it yet."""
         return index in self._record.marks and index not in self._decided

@@ -52,6 +52,14 @@ MUTANTS = (
         ),
     ),
     Mutant(
+        "auto_skip lets a former member execute entries",
+        "replica/skips.py",
+        "Skips.last_allowed",
+        "self._guard is None",
+        "True",
+        tests=(_TESTS + "a_removed_member_that_is_added_again_does_not_execute_a_write_whose_skip_is_uncommitted",),
+    ),
+    Mutant(
         "auto_skip trusts a record that is behind a checkpoint",
         "replica/apply/replay.py",
         "Replay.catch_up",
