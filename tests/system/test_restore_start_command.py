@@ -45,6 +45,7 @@ def start_command(backup, *options, **environment):
         (BOTH, "--data-dir 'new dir' …"),
         ("", "--group a --group b --data-dir 'new dir' …"),
     ],
+    ids=["all groups", "a further group", "a default machine", "a missing machine", "no URL", "empty"],
 )
 def test_start_command_keeps_the_configured_groups_and_marks_missing_options(backup, file, configuration, expected):
     file.write_text(f"[raftplug]\n{configuration}")
