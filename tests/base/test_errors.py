@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+import raftplug.classes.corrections.conversion
 import raftplug.cli
 import raftplug.client.client
 import raftplug.node.node

@@ -51,10 +51,13 @@ _PLAIN_TAGS: Final[dict[str, type]] = {
 class Mismatch(InvalidArgument):
     """The JSON value itself has the wrong type, as opposed to containing a wrong nested value."""
 
-    def __init__(self, place: Place, expected: str) -> None:
-        super().__init__(f"{place.path} must be {expected}")
-        self.path = place.path
+    def __init__(self, path: str, expected: str) -> None:
+        super().__init__(path, expected)  # Copying calls the constructor with `args`.
+        self.path = path
         self.expected = expected
+
+    def __str__(self) -> str:
+        return f"{self.path} must be {self.expected}"
 
 
 class NoForm(InvalidArgument):
@@ -220,7 +223,7 @@ class Converter:
                 else:
                     errors.append(error)
         if not values:
-            raise errors[0] if errors else Mismatch(place, " or ".join(dict.fromkeys(expected)))
+            raise errors[0] if errors else Mismatch(place.path, " or ".join(dict.fromkeys(expected)))
         return self._only_value(values, given, place)
 
     def _only_value(self, values: dict[type, Any], given: Any, place: Place) -> Any:
@@ -273,7 +276,7 @@ class Converter:
     def _literal(self, allowed: tuple[Any, ...], given: Any, place: Place) -> Any:
         by_text = {self._text_of(value): value for value in allowed}
         if _canonical(given) not in by_text:
-            raise Mismatch(place, f"one of {', '.join(by_text)}")
+            raise Mismatch(place.path, f"one of {', '.join(by_text)}")
         return by_text[_canonical(given)]
 
     def _scalar(self, kind: type, given: Any, place: Place) -> Any:
@@ -281,15 +284,15 @@ class Converter:
         try:
             value = SCALARS[kind].read(given)
         except (ValueError, TypeError, ArithmeticError):
-            raise Mismatch(place, SCALARS[kind].form) from None
+            raise Mismatch(place.path, SCALARS[kind].form) from None
         # Reject a non-finite Decimal unless one is stored here: a NaN spreads through sums and makes comparisons raise.
         if kind is Decimal and not value.is_finite() and all(map(Decimal.is_finite, place.examples_of(kind))):
-            raise Mismatch(place, 'a finite Decimal, or have a tag as in {"~decimal": "NaN"}')
+            raise Mismatch(place.path, 'a finite Decimal, or have a tag as in {"~decimal": "NaN"}')
         if kind in (datetime, time):
             # Require the same awareness as the stored values, since Python cannot compare aware and naive times.
             has_zone = {example.tzinfo is not None for example in place.examples_of(kind)}
             if has_zone and (value.tzinfo is not None) not in has_zone:
-                raise Mismatch(place, f"a {kind.__name__} {'without' if value.tzinfo else 'with'} a UTC offset")
+                raise Mismatch(place.path, f"a {kind.__name__} {'without' if value.tzinfo else 'with'} a UTC offset")
         if kind is datetime and value.tzinfo is not None:
             return _in_stored_zone(value, place)
         return value
@@ -298,9 +301,9 @@ class Converter:
         if issubclass(kind, enum.Flag):
             with suppress(ValueError):
                 return kind(self._scalar(int, given, place))
-            raise Mismatch(place, f"the number of some flags of {kind.__name__}")
+            raise Mismatch(place.path, f"the number of some flags of {kind.__name__}")
         if type(given) is not str or given not in kind.__members__:
-            raise Mismatch(place, f"one of {', '.join(map(json.dumps, kind.__members__))}")
+            raise Mismatch(place.path, f"one of {', '.join(map(json.dumps, kind.__members__))}")
         return kind[given]
 
     def _stored_as(self, kind: type, name: str, given: Any, place: Place) -> Any:
@@ -323,12 +326,12 @@ class Converter:
     def _sequence(self, choice: Choice, given: Any, place: Place) -> Any:
         kind = choice.kind
         if type(given) is not list:
-            raise Mismatch(place, "an array")
+            raise Mismatch(place.path, "an array")
         items = [self._item(item, item_place, kind) for item, item_place in self._item_places(choice, given, place)]
         if kind is deque:
             maxlen = next((example.maxlen for example in place.examples_of(deque)), None)
             if maxlen is not None and len(items) > maxlen:
-                raise Mismatch(place, f"an array of at most {maxlen} items")
+                raise Mismatch(place.path, f"an array of at most {maxlen} items")
             return deque(items, maxlen)
         with _blaming(place):
             return kind(items)
@@ -349,7 +352,7 @@ class Converter:
         examples = place.examples_of(choice.kind)
         is_fixed = choice.kind is tuple and choice.arguments and ... not in choice.arguments
         if is_fixed and len(given) != len(choice.arguments):
-            raise Mismatch(place, f"an array of {len(choice.arguments)} items")
+            raise Mismatch(place.path, f"an array of {len(choice.arguments)} items")
         neighbors = sample(item for example in examples for item in example)
         stored_items = list(place.stored) if class_of(place.stored) is choice.kind else []
         counterparts = self._counterparts(given, stored_items)
@@ -526,7 +529,7 @@ def _pairs(given: Any, place: Place) -> list[tuple[list[Any], Any]]:
     if type(given) is list and given and all(type(pair) is list and len(pair) == 2 for pair in given):
         return [([key], item) for key, item in given]
     if type(given) is not dict:
-        raise Mismatch(place, "an object")
+        raise Mismatch(place.path, "an object")
     pairs = []
     for name, item in given.items():
         readings = [name]
@@ -559,7 +562,7 @@ def _fields_of(record: Any) -> dict[str, Any]:
 def _check_names(given: Any, known: set[str], required: list[str], place: Place) -> None:
     """Raise unless `given` is a JSON object with all required fields and no unknown ones."""
     if type(given) is not dict:
-        raise Mismatch(place, "an object")
+        raise Mismatch(place.path, "an object")
     for name in given:
         if name not in known:
             raise InvalidArgument(f"{place.path} has no field {short(name)}: it has {', '.join(sorted(known))}")
