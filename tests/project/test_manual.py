@@ -191,11 +191,11 @@ def test_examples_of_the_keyed_objects_and_side_effects_guides_run(capsys):
 @pytest.mark.slow
 @pytest.mark.every_commit
 def test_examples_of_the_replicated_classes_guide_run():
-    define, call, wait, mirror, stored, own, test = blocks((DOCS / "replicated.md").read_text(), "python")
+    define, call, wait, mirror, stored, validate, own, test = blocks((DOCS / "replicated.md").read_text(), "python")
     wait = textwrap.indent(wait.replace("timeout=30", "timeout=0") + "    break", "    ")
     cluster = "from raftplug.testing import ThreeNodes\nthree = ThreeNodes(Stock).__enter__()\nclient = three.client\n"
     end = "import asyncio\nasyncio.run(main())\nthree.__exit__()\ntest_a_hold_expires()"
-    program = f"{define}{stored}{own}{cluster}{call}{mirror}{test}async def main():\n{wait}\n{end}"
+    program = f"{define}{stored}{validate}{own}{cluster}{call}{mirror}{test}async def main():\n{wait}\n{end}"
     assert python("-c", program) == "3\n2\n0\n"
 
 
