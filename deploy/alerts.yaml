@@ -84,15 +84,6 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.node }}, group {{ $labels.group }}: stored data was damaged; check the disk"
-      - alert: RaftplugWriteSkipped # The `or` clause covers a skip before a process's first scrape.
-        expr: >-
-          count by (job, group) (
-            increase(raftplug_entries_skipped_total[6h]) > 0
-            or (raftplug_entries_skipped_total > 0 unless raftplug_entries_skipped_total offset 6h)
-          )
-        labels: {severity: warning}
-        annotations:
-          summary: "Group {{ $labels.group }} has discarded a write; the nodes' logs have the entry and its error"
       - alert: RaftplugScrubOverdue
         expr: time() - raftplug_scrub_timestamp_seconds > 2 * (raftplug_scrub_interval_seconds > 0)
         for: 3h # A new node, or one that was down, needs time to complete a scrub.

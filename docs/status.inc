@@ -102,7 +102,6 @@ table. A *seal* is a log entry that records the checksum of the outcomes that th
 | `"closed"` | The node has stopped. |
 | `"failed"` | The state machine has failed, and the node must be restarted. |
 | `"damaged"` | One of the state machine's files is corrupt, and is about to be rebuilt. |
-| `"reloading"` | A write has stopped the state machine, and `auto_skip` is about to reload its snapshot. |
 | `"out_of_space"` | The state machine's disk is full. |
 | `"witness"` | The node is a witness, so it has no state machine. |
 | `"joining"` | No committed configuration says yet whether the node is a witness. |
@@ -162,7 +161,6 @@ Counters and histograms start at zero when the process starts. They cover this g
 | `requests.read` | [histogram](#histogram) | | The latency of the successful reads on this node, and counts of the failed ones. |
 | `requests.write` | [histogram](#histogram) | | The same for writes. |
 | `proposals_failed` | integer | | The proposals that the node refused because of overload, or that ended without a result. |
-| `entries_skipped` | integer | | The writes that this process has [skipped](../recovery.md#skip-an-entry). |
 | `leader_changes` | integer | | How many times this node has seen the group get a leader, including the first one. |
 | `sessions` | integer | | The current number of client sessions. |
 | `waiting` | integer | | The current number of queries that are waiting for a change, such as watches. |

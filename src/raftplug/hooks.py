@@ -217,8 +217,8 @@ def raftplug_group_failed(group: str, node: int | str, error: str, resumes: bool
         group: name of the group.
         node: id of the node.
         error: the cause.
-        resumes: whether the replica resumes by itself, once its full disk has space, its corrupt state has been
-            rebuilt, or `auto_skip` has reloaded its state.  Otherwise the node needs a restart.
+        resumes: whether the replica resumes by itself, once its full disk has space or its corrupt state has been
+            rebuilt.  Otherwise the node needs a restart.
     """
 
 

@@ -14,7 +14,6 @@ damage.py          logs and counts the corruption found in the replica's files, 
 damaged_files.py   keeps the state machine's corrupt files until they have been rebuilt
 file_check.py      asks the state machine to verify its files
 skips.py           lets an operator get the group past an entry that stops every replica
-auto_skip.py       does the same without an operator, where that is safe
 status.py          describes a replica and its problems for `raftplug status`
 
 assembly.py        creates the driver and its parts, and connects them

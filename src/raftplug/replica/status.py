@@ -176,7 +176,7 @@ def _apply_problems(driver: Driver) -> Iterator[Problem]:
     if running is not None and took_ms >= TIMEOUTS * driver.settings.election_timeout_ms:
         yield Problem("apply_stuck", f"the state machine has been applying {entries_named(*running)} for {took_ms} ms")
     if (held := driver.skips.problem()) is not None:
-        yield held
+        yield Problem("entry_held", held)
 
 
 def _agreement_problems(driver: Driver) -> Iterator[Problem]:
@@ -443,7 +443,6 @@ def status(driver: Driver) -> dict[str, Any]:
             "waiting": len(driver.waits),
             "snapshot_index": snapshot.index if snapshot is not None else 0,
             "proposals_failed": driver.proposals.failed + driver.requester.failed,
-            "entries_skipped": driver.skips.count,
             "ticks": driver.applier.ticks.count,
         },
     }

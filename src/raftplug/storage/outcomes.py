@@ -87,7 +87,7 @@ class GroupOutcomes:
         is_failing: whether a write has failed, and the file could not even be marked as incomplete.
         is_complete: whether it is certain that this node never applied an entry after `last`.
         stop: the entries that were being applied when the replica stopped; cleared once they have been applied.
-        marks: the entries that are marked to be skipped, as a map from index to the log checksum at that entry.
+        marks: the entries that an operator wants skipped, as a map from index to the log checksum at that entry.
         skipped: the indexes of the entries that were skipped, in ascending order.
     """
 
@@ -171,9 +171,9 @@ class GroupOutcomes:
             self.retracted = index
             self._record.write(_row(_ROW_RETRACTED, b"", self._number, index))
 
-    def rewrite(self) -> bool:
-        """Rewrite the file, durably if it has marks, and return whether that worked.  Needed if `checksums` change."""
-        return bool(self._record.rewrite())
+    def rewrite(self) -> None:
+        """Rewrite the whole file.  Call this after modifying `checksums`."""
+        self._record.rewrite()
 
     def encoded(self) -> bytes:
         """Return the rows that describe this record."""
@@ -298,23 +298,22 @@ class Outcomes:
         else:
             self.rewrite()
 
-    def rewrite(self) -> bool:
-        """Replace the file with one that holds only the current records, and return whether that has succeeded."""
+    def rewrite(self) -> None:
+        """Replace the file with one that holds only the current records."""
         if self._nonce is None:
-            return False
+            return
         data = self._encoded(self._nonce)
-        # Marks, and the knowledge that a state is wrong, must survive a power loss.
+        # An operator's marks, and the knowledge that a state is wrong, must survive a power loss.
         durably = any(each.marks or each.diverged for each in self._groups.values())
         try:
             self._file.replace(data, durably)
         except OSError as error:
             self._fail(error)
-            return False
-        self._room = len(data) + _SLACK_BYTES
-        self._retry_in = 0
-        self._has_failed = False
-        self._set_failing(False)
-        return True
+        else:
+            self._room = len(data) + _SLACK_BYTES
+            self._retry_in = 0
+            self._has_failed = False
+            self._set_failing(False)
 
     def _encoded(self, nonce: int) -> bytes:
         writer = _row(_ROW_WRITER, self._file.boot_of_host(), index=nonce)

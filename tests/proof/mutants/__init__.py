@@ -5,7 +5,6 @@ A bug is added as one `Mutant` at the end of its file; when a function moves, on
 
 from mutants import (
     agreement,
-    auto_skip,
     checkpoints,
     clocks,
     code,
@@ -42,7 +41,6 @@ from mutants.mutant import Mutant
 
 AREAS: dict[str, tuple[Mutant, ...]] = {
     "agreement": agreement.MUTANTS,
-    "auto_skip": auto_skip.MUTANTS,
     "checkpoints": checkpoints.MUTANTS,
     "clocks": clocks.MUTANTS,
     "code": code.MUTANTS,

@@ -43,8 +43,8 @@ MUTANTS = (
         "entry skipped without all members",
         "replica/skips.py",
         "Skips.turn",
-        "not self._missing() and ",
-        "",
+        "if not self._missing():",
+        "if True:",
         tests=(_SKIPS + "nothing_is_skipped_while_a_member_is_missing",),
     ),
     Mutant(

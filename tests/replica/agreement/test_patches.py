@@ -170,25 +170,6 @@ def test_diverged_replicas_copy_only_changed_rows_through_the_last_steps_of_a_ro
 
 
 @pytest.mark.slow_cases
-@pytest.mark.parametrize("auto_skip", [0, 1])
-def test_record_of_outcomes_gets_the_checksums_of_a_patched_state(fleet, auto_skip):
-    fleet.settings = raftplug.Settings(auto_skip=auto_skip)
-    fleet.deploy(Doubling, fleet.one)
-    driver = fleet.driver(fleet.one)
-    load, claims = driver.agreement.loaded, []
-
-    def loaded(index, data):
-        load(index, data)
-        claims.append((driver.replay.record.claim, driver.agreement.verifier.trail.claim()))
-
-    driver.agreement.loaded = loaded
-    fleet.call("warm", "add")
-    assert fleet.heal()
-    ((recorded, patched),) = claims
-    assert recorded == patched
-
-
-@pytest.mark.slow_cases
 def test_patched_state_is_checkpointed_immediately(fleet):
     fleet.call("warm", "add")
     fleet.until(lambda: fleet.has(Status.HEALING, fleet.one))

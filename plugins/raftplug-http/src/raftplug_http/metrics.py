@@ -54,7 +54,6 @@ METRICS: Final = {
     "gauges_failed": "1 if some of the state machine's own gauges are missing; /status has the reason.",
     "leader_changes_total": "Number of leader changes that the node has seen.",
     "proposals_failed_total": "Proposals that the node refused because of overload, or that ended without a result.",
-    "entries_skipped_total": "Number of writes that this process has skipped, with auto_skip or raftplug skip.",
     "damage_found_total": "Number of times that this process has found corruption in the replica's stored data.",
     "repairs_total": "Number of times that this process has repaired corruption in the replica's stored data.",
     "commit_seconds": "Time from the leader's append of an entry to its commit; sampled one entry at a time.",
@@ -137,7 +136,6 @@ class _Scrape(Collector):
             "survivable_failures": row["survives"],
             "snapshot_timestamp_seconds": measured["snapshot_ms"] and measured["snapshot_ms"] / 1000,
             "backup_timestamp_seconds": row["backup_ms"] and row["backup_ms"] / 1000,
-            "entries_skipped_total": measured.get("entries_skipped"),  # Added in raftplug 0.9.3.
             "damage_found_total": row["damage"]["findings"],
             "repairs_total": row["damage"]["repairs"],
             "gauges_failed": reading.error is not None,

@@ -233,8 +233,7 @@ class Resync:
         state.  Call this after `loaded` and `Verifier.load`.
         """
         if self._is_patched and self._failed_load is None and self._verifier.is_proven:
-            # With `auto_skip`, `Replay.catch_up` has already advanced the record, but without this state's checksums.
-            if index > self._record.last or (index == self._record.last and self._context.settings.auto_skip):
+            if index > self._record.last:
                 chain = self._raft.log.checksum_at(index)
                 self._record.append(index, index, chain, array("I"), self._verifier.trail.claim())
             self._compaction.want_checkpoint()

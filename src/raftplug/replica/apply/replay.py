@@ -86,9 +86,6 @@ class Replay:
         record = (outcomes or context.core.Outcomes(OutcomeFile(), None)).of(context.group)
         repairs_to, repair_term = stored.repair or (0, 0)
         tie_to_log(record, log, repairs_to)
-        self._auto_skip = bool(context.settings.auto_skip)
-        if self._auto_skip and repairs_to > record.last:
-            record.is_complete = False  # Only a lost snapshot may have shown these entries as applied: see `catch_up`.
         self.record = record
         self.until = record.last
         self._group = context.group
@@ -152,11 +149,6 @@ class Replay:
         `applied` is the index of the last applied entry.  `_served` and `_served_term` are upper bounds on the index
         and the term of any state that this replica served before the replay.
         """
-        if self._auto_skip and applied > self.record.last:
-            # A snapshot or checkpoint may include entries that the record has lost, and may later be lost itself.  The
-            # record must show those entries as applied, or `auto_skip` could take one for a new entry, and mark it.
-            chain = max(0, self._raft.log.checksum_at(applied))
-            self.record.append(applied, applied, chain, array("I"), self.record.claim)
         has_reached = max(applied, self._applier.on_disk) >= self._served
         # The state may never reach `_served`, because a new leader may replace uncommitted entries at the log's end.
         # So applying an entry of a later term is also enough: it comes after all the old entries that were committed.

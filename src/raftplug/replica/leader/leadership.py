@@ -2,8 +2,7 @@
 
 **Accepting requests.**  Winning the election is not enough.  The cluster must have its id, and this replica's state
 must not be known to be wrong.  To accept proposals, the leader also needs code that is allowed to execute them, and a
-trustworthy wall clock.  With `auto_skip`, it must also be a member whose data directory is in the log.  Only then would
-its loss appear in the log as a removal, which keeps the others from skipping a write that it has acknowledged.
+trustworthy wall clock.
 
 **Logged time.**  State machines and sessions have no clock, since all replicas must compute the same results.  They use
 the time that the leader writes into entries.  A new leader continues from the last time in its log, using its own
@@ -45,7 +44,6 @@ class Leadership:
         open_term: the last term in which this replica may accept proposals; NEVER allows all terms.  `Sealer` lowers it
             while this replica's code is not allowed to execute new entries.
         holds_ticks: whether ticks are suppressed, because this leader must not run timers.  Set by `Sealer`.
-        needs_directory: whether proposals wait until the configuration has this replica's data directory.
         screen: an optional function that takes an encoded transition, and returns the reason why it must wait, or None.
             Set by `Sealer`.
         wall_us: the wall-clock time to log in this event loop iteration, in µs since 1970, as read by `knows_time`;
@@ -57,7 +55,6 @@ class Leadership:
     moves_until: int = cython.declare(cython.longlong, visibility="readonly")
     open_term: int = cython.declare(cython.longlong, visibility="public")
     holds_ticks: bool = cython.declare(cython.bint, visibility="public")
-    needs_directory: bool = cython.declare(cython.bint, visibility="public")
     screen: Any = cython.declare(object, visibility="public")
     wall_us: Any = cython.declare(object, visibility="readonly")
     _raft: Raft
@@ -82,7 +79,6 @@ class Leadership:
         self.moves_until = 0
         self.open_term = NEVER
         self.holds_ticks = False
-        self.needs_directory = bool(context.settings.auto_skip) and context.raft.directory_id is not None
         self.screen = None
         self._raft = context.raft
         self._election_us = 1000 * context.settings.election_timeout_ms
@@ -140,8 +136,6 @@ class Leadership:
     def takes_proposals(self) -> cython.bint:
         """Whether this replica leads, may execute new entries, and knows the time if its state machine needs it."""
         is_open = self._raft.role == LEADER and self.open_term >= self._raft.term and self.may_acknowledge()
-        if self.needs_directory and self._raft.id not in self._raft.configuration.directory_ids:
-            return False
         return is_open and (not self._logs_time or self.knows_time())
 
     @cython.ccall

@@ -21,7 +21,6 @@ The checks:
 The scripts:
 
 - `faults`: restarts, crashes and partitions.
-- `poison`: the faults of the scenario "auto-skip", in which writes fail on all replicas or on some.
 - `rollouts`: the scenario "edits", which deploys generated edits.
 - `twins`: the scenario "twins", which compares keyed objects with single instances.
 - `releases`: the scenario "refactorings".  It compares the group with plain Python, so it also finds a value that all

@@ -11,7 +11,6 @@ modules import this one, and use its private functions and classes by name.
 from __future__ import annotations
 
 import sys
-import threading
 from contextlib import ExitStack
 from enum import Enum, auto
 from importlib.util import module_from_spec, spec_from_file_location
@@ -31,10 +30,6 @@ UPGRADE: Final = "edition-v2"
 FAILING_UPGRADE: Final = "edition-failing-v2"
 POISON: Final = "poison"
 """The kind of write at which every replica fails."""
-FRAGILE: Final = "fragile"
-"""The kind of write that changes the state, and then fails if `running_host` says so."""
-running_host: Final = threading.local()
-"""Its `fails_at(token)` returns whether the host that is running a state machine job fails at that FRAGILE write."""
 Rows = list[list[Any]]
 """For each write: its token, its outcome as text, and the chain."""
 
@@ -69,8 +64,7 @@ def _execute(rows: Rows, behavior: int, token: int, call: str, shows: str) -> An
         behavior: the running edition's behavior number.
         token: identifies the write.
         call: the kind of write.  "amount" and "order" have outcomes that depend on the behavior; "refusal" fails under
-            one behavior only; POISON always stops the replica, and FRAGILE may.  Any other kind is the same in all
-            editions.
+            one behavior only; POISON always stops the replica.  Any other kind is the same in all editions.
         shows: what the result reveals: "nothing", the "outcome", or also the "head".
     """
     if call == POISON:
@@ -84,8 +78,6 @@ def _execute(rows: Rows, behavior: int, token: int, call: str, shows: str) -> An
         outcome = outcome[behavior:] + outcome[:behavior]
     _, chain = _head(rows)
     rows.append([token, str(outcome), crc32(f"{token} {outcome}".encode(), chain)])
-    if call == FRAGILE and running_host.fails_at(token):
-        raise MemoryError(POISON)
     shown_outcome = None if shows == "nothing" else outcome
     shown_head = _head(rows) if shows == "head" else None
     return [shown_outcome, shown_head]

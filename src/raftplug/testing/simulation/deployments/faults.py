@@ -23,7 +23,6 @@ from raftplug.testing.simulation.deployments.editions import POISON
 from raftplug.testing.simulation.deployments.host import TIMEOUT_MS, Host
 from raftplug.testing.simulation.deployments.load import Load
 from raftplug.testing.simulation.deployments.operator import Operator
-from raftplug.testing.simulation.deployments.poison import POISON_FAULTS, Poison
 from raftplug.testing.simulation.deployments.scenarios import Promise
 from raftplug.testing.simulation.deployments.stage import Stage
 from raftplug.testing.simulation.plan import MS
@@ -51,7 +50,6 @@ FAULTS: Final = {
     "away": "a member stays down while the others shut down gracefully and restart with changed code",
     "remove": "a member is removed during a rollout",
     "skip": "a log entry stops every replica, and an operator skips it",
-    **POISON_FAULTS,
     "partition": "a minority is cut off from the other nodes",
     "lose_replies": "responses to a client are lost, so it retries",
     "transfer": "a leader transfers leadership",
@@ -78,7 +76,6 @@ class Faults:
         self._choice = stage.random.choice
         self._scenario = stage.setup.scenario
         self._ends = [name for name in self._scenario.faults if name in _ENDS]
-        self._poison = Poison(stage, hosts, load, operator, self.end, self._all_know_disks)
 
     def inject(self, name: str | None) -> None:
         """Wait a while, and inject the named fault, or a random one."""
@@ -97,12 +94,7 @@ class Faults:
         if not name:
             special = [fault for fault in self._scenario.faults if fault not in _ENDS]
             name = choice(["restart"] * 7 + ["partition", "partition", "lose_replies", "transfer", *special])
-        if name == "poison":
-            name = choice([*POISON_FAULTS])
-        if name in POISON_FAULTS:
-            self._poison.inject(name)
-        else:
-            getattr(self, f"_{name}")(host)
+        getattr(self, f"_{name}")(host)
 
     def end(self, host: Host) -> None:
         """End a process in any way that the scenario allows."""

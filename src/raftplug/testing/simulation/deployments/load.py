@@ -10,6 +10,7 @@ appends a row to that state.  A read returns the state's *head*: the number of r
 from __future__ import annotations
 
 from functools import partial
+from itertools import count
 from typing import Any
 
 from raftplug import codec
@@ -37,19 +38,15 @@ class Client:
 
 
 class Load:
-    """Makes random calls while `is_on`, and single calls on request.  A `Host` that makes a call must be up.
-
-    Attributes:
-        last_token: the token of the latest `write`.
-    """
+    """Makes random calls while `is_on`, and single calls on request.  A `Host` that makes a call must be up."""
 
     def __init__(self, stage: Stage, hosts: list[Host]) -> None:
         self.history = History(stage)
         self.clients = [Client(stage, f"~c{number}") for number in (1, 2)]
         self.is_on = True
-        self.last_token = 0
         self._stage = stage
         self._hosts = hosts
+        self._tokens = count(1)
         stage.after(0, self._call_now_and_then)
 
     def _call_now_and_then(self) -> None:
@@ -110,8 +107,7 @@ class Load:
 
     def write(self, caller: Host | Client, call: str) -> Future:
         """Propose a write of the kind `call`, and record its answer when it comes."""
-        self.last_token += 1
-        token = self.last_token
+        token = next(self._tokens)
         shows = self._stage.random.choice(self._stage.setup.shows)
         future = self.send(caller, "write", ["write", token, call, shows])
         description = f"{caller.id} write {token} {call}"

@@ -140,18 +140,16 @@ class Operator:
 
     def removes(self, host: Host) -> bool:
         """Try to remove a member from the group, and return whether that succeeds."""
-        return any(map(Host.leads, self._hosts)) and self._succeeds(self.request_removal(host))
-
-    def request_removal(self, host: Host) -> Future:
-        """Ask the group, which must have a leader, to remove a member.  Return the future of the response."""
-        leader = next(filter(Host.leads, self._hosts))
+        leader = next(filter(Host.leads, self._hosts), None)
+        if leader is None:
+            return False
         client = self._load.clients[0]
         future = Future()
         index = leader.driver().raft.configuration_index
         request = operation_of("members", ["remove", [host.id], index])
         client.loop.call(client.loop.ask, request, future, self._stage.now + TIMEOUT_MS * MS)
         client.wake()
-        return future
+        return self._succeeds(future)
 
     def roll_out(self, edition: str, stop: Callable[[Host], None] = Host.stop) -> None:
         """Install an edition on one node after another.

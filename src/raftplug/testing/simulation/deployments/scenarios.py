@@ -51,8 +51,7 @@ class Scenario(NamedTuple):
         is_paced: whether nodes are edited one at a time, each after the previous node is ready.
         replicas: the number of voting replicas that the promise requires.  With fewer, one restart can remove the last
             copy of an edition.
-        script: the faults to inject, in order; for each None, the seed chooses a fault, and for each "poison" a
-            poison write.
+        script: the faults to inject, in order; for each None, the seed chooses a fault.
     """
 
     code: Code
@@ -66,7 +65,6 @@ class Scenario(NamedTuple):
 _KEEPING_DISKS: Final = ("stop", "kill", "power_loss", "blackout", "outcome_write", "skip")
 _ALL: Final = (*_KEEPING_DISKS, "lose_disk")
 _OF_ROWS: Final = ("mid_checkpoint", "full_disk")
-_POISONS: Final = ("poison_all", "poison_some", "poison_once", "poison_power", "poison_disk", "poison_removal")
 SCENARIOS: Final = {
     "unedited": Scenario(Code.UNEDITED, _ALL, Promise.HEALS),
     "clean": Scenario(Code.EDITED, ("stop", "stop_unsealed"), Promise.HEALS),
@@ -79,12 +77,6 @@ SCENARIOS: Final = {
     "removal": Scenario(Code.EDITED, ("stop", "kill", "remove"), Promise.NAMES_CODE, script=("remove", "restart")),
     "patches": Scenario(Code.EDITED, (*_ALL, "mid_patch", "mid_patch", "mid_patch"), Promise.NAMES_CODE),
     "rows": Scenario(Code.UNEDITED, (*_ALL, *_OF_ROWS), Promise.HEALS, script=(None, *_OF_ROWS) * 4),
-    "auto-skip": Scenario(
-        Code.UNEDITED,
-        ("stop", "kill", "power_loss", "blackout", "outcome_write", "lose_disk", *_POISONS),
-        Promise.HEALS,
-        script=(None, "poison", None, "poison"),
-    ),
     "random-strict": Scenario(Code.RANDOM, _ALL, Promise.NOTHING),
     "edits": Scenario(Code.GENERATED, ("stop", "kill", "away", "remove", "stop_unsealed"), Promise.HEALS),
     "twins": Scenario(Code.GENERATED, ("stop",), Promise.HEALS),
@@ -151,9 +143,6 @@ def draw(seed: int, name: str | None) -> Setup:
     witnesses = ["w1"] if replicas == 2 else []
     edition_count = choice((2, 3)) if scenario.code in (Code.HARMLESS, Code.EDITED) else 1
     settings = _draw_settings(random)
-    if name == "auto-skip":
-        kind = Kind.PLAIN if kind is Kind.NO_SNAPSHOTS else kind
-        settings["auto_skip"] = 1
     if scenario.code is Code.RANDOM:
         kind = Kind.PLAIN
         settings["strict_outcomes"] = 1  # Otherwise nondeterministic code may contradict an answer.
