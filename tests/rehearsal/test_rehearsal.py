@@ -164,7 +164,7 @@ def test_rehearse_passes_for_compatible_code_with_the_backup_on_stdin(backup):
 
 
 def test_rehearse_warns_if_the_machines_name_differs_from_the_backups(backup):
-    assert "needs --renamed" in rehearse(backup, "--group", "items=kv").stderr
+    assert "only with `renamed`" in rehearse(backup, "--group", "items=kv").stderr
 
 
 @pytest.mark.slow

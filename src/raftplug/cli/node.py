@@ -469,7 +469,7 @@ class _EventLog:
             lists = zip(names, details["configuration"], strict=True)
             text = "; ".join(f"{name} {', '.join(map(str, ids))}" for name, ids in lists if ids) or "no members yet"
         elif event.kind == "snapshot":
-            text = f"snapshot {details['kind']} at entry {details['index']}"
+            text = f"snapshot {details['kind']} at {details['index']}"
         elif event.kind == "peer_state":
             text = f"{details['peer']} is {details['state']}"
         elif event.kind == "peer":

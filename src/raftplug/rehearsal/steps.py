@@ -177,9 +177,7 @@ def _convert(
         report.from_version, report.to_version = map(able.shown_version, (reader.sessions.tick.version, able.version))
         name = MachineName.of(subject_of(replica.machine), machine if isinstance(machine, str) else "")
         if (ran := recorded(backup)) is not None and not name.matches(ran, {}):
-            report.warning = (
-                f"the backup is from state machine {ran}: to run {name} on this data, a node needs --renamed OLD=NEW"
-            )
+            report.warning = f"the backup is of {ran}: a node runs {name} on it only with `renamed`"
         replica.load(reader)
         if isinstance(replica.machine, ReplicatedMachine):
             _try_messages(replica.machine, report)

@@ -125,7 +125,7 @@ class Directory:
         except BlockingIOError:
             os.close(descriptor)
             text = f"{self.path} is in use by {self._holder(pid_name)}"
-            raise DirectoryInUse(f"{text}: stop that process first. Two processes cannot share a directory") from None
+            raise DirectoryInUse(f"{text}: stop it, or use a different data directory") from None
         except BaseException:
             os.close(descriptor)
             raise

@@ -38,7 +38,7 @@ FAULTS: Final = {
     "lose_author": "after a code change, the only node with a snapshot made by the old code loses its disk",
     "stop_unsealed": "all nodes stop before an isolated leader can commit the checksum of how its latest calls ended",
     "stop_quorum": "a quorum shuts down gracefully under load and restarts with different code; the others stay down",
-    "mid_patch": "a node is repairing its state by copying rows from another node, and one of the two exits",
+    "mid_patch": "a node copies changed rows from another node, and one of the two exits before the rows are saved",
     "mid_checkpoint": "a node exits while a checkpoint's rows are being written, or just after their commit",
     "full_disk": "a write to the file of keyed objects fails because the disk is full",
     "rollout": "different code is rolled out to all nodes",

@@ -86,7 +86,7 @@ FAULTS: dict[str, str] = {
     "slow_apply": "each state machine operation takes up to ten seconds for a while",
     "diverge": "one replica's state is altered outside the log; that replica must be reported as diverged",
     "reluctant_node": "a starting node prefers not to lead, and waits longer before it campaigns",
-    "deaf_leader": "a leader that transfers leadership stops hearing from other nodes, but clients still send it reads",
+    "deaf_leader": "once its successor campaigns in a transfer, a leader hears no other node, but still gets reads",
     "late_answers": "only the responses to a leader are delayed, by up to a second; reads arrive meanwhile",
     "early_rival": "a node that lost contact with the leader campaigns while the other followers restart; reads arrive",
     "paused_lease": "a leader with a lease is suspended in a loop iteration and replaced; reads arrive meanwhile",
