@@ -1,4 +1,4 @@
-"""Runs three nodes, and clients that increment a counter, while their Redis fails over."""
+"""Runs three nodes, and clients that increment a counter, while their Redis fails, fails over or is replaced."""
 
 import contextlib
 import threading

@@ -117,7 +117,7 @@ Running = Process
 
 
 class Cluster:
-    """Up to three node processes of the group "g" on one server, each with its own data directory."""
+    """Node processes of the group "g" (usually three) on one server, each with its own data directory."""
 
     def __init__(self, server: EmbeddedServer, directory: Path, prefix: str = "raftplug", machine: str = "kv") -> None:
         self.prefix = prefix
