@@ -121,10 +121,19 @@ def test_execute_is_atomic_only_with_the_transaction_option_or_begin(port):
 
 
 def test_query_route_never_executes_a_write(port):
-    for sql in (insert(1), f"with x as (select 1) {insert(1)}", f"select 1; {insert(1)}"):
-        for item in (sql, [sql, {}]):
-            for options in ("", "transaction", "level=strong"):
-                request(port, f"/db/query?{options}", ["select 1", item])
+    write, with_clause, script = insert(1), f"with x as (select 1) {insert(1)}", f"select 1; {insert(1)}"
+    rows, rejected = [[1]], "attempt to change database via query operation"
+    cases = [(item, [rejected]) for sql in (write, with_clause) for item in (sql, [sql, {}])]
+    cases += [(script, [rows, rejected])]
+    for item, expected in cases:
+        for options in ("", "level=strong"):
+            found = results(port, f"query?{options}", ["select 1", item])
+            assert [each.get("error") or each["values"] for each in found] == [rows, *expected], item
+        status, text = request(port, "/db/query?transaction", ["select 1", item])
+        assert status == 400 and b"only SELECT statements" in text, item
+    for options in ("", "transaction", "level=strong"):  # A script with parameters is not split into statements.
+        first, second = results(port, f"query?{options}", ["select 1", [script, {}]])
+        assert first["values"] == rows and second == {"error": "only one statement can be executed at a time"}
     assert ids(port) == []
 
 
