@@ -189,6 +189,11 @@ def test_build_with_one_gigabyte_of_memory_uses_one_job_and_no_lto_or_heapsize_f
 
 
 def test_build_uses_no_lto_partitions_if_make_is_missing(script, monkeypatch):
+    # Rule out the other reasons to omit the flags.  `script` is only a copy of the functions' globals.
+    script["partition_arguments"].__globals__.update(jobs=lambda: 2, failure_of=lambda *_: None)
+    monkeypatch.delenv("CFLAGS", raising=False)
+    monkeypatch.setattr("shutil.which", {"make": "/usr/bin/make"}.get)
+    assert "-flto=2" in script["partition_arguments"]()
     monkeypatch.setattr("shutil.which", lambda _: None)
     assert script["partition_arguments"]() == []
 
