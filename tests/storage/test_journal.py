@@ -21,6 +21,7 @@ from raftplug.storage import row_reader
 from raftplug.storage.files import Files
 from raftplug.storage.interface import Write
 from raftplug.storage.journal import Journal
+from raftplug.storage.opening import FILE_NAME, FORMAT
 from raftplug.storage.records import RecordStorage
 from raftplug.storage.rows import Delete, Put
 from raftplug.testing.simulation.files import RecordedFiles
@@ -220,6 +221,16 @@ def test_garbage_collection_waits_for_enough_disk_space_to_copy_the_live_rows(tm
         for _ in range(400):
             opened.apply([Put("log", "g", 0, bytes(100_000))])
     assert not oldest.exists()
+
+
+def test_mend_removes_bytes_appended_to_the_format_file(tmp_path: Path) -> None:
+    directory = os.open(tmp_path, os.O_RDONLY)
+    with contextlib.closing(made(Files(directory))) as opened:
+        os.close(directory)
+        (tmp_path / FILE_NAME).write_bytes(FORMAT + b"garbage")
+        opened.report_file(FILE_NAME, "the format file is corrupt")
+        opened.mend([])
+    assert (tmp_path / FILE_NAME).read_bytes() == FORMAT
 
 
 def test_journal_writes_do_not_modify_a_hard_linked_copy(tmp_path: Path) -> None:
