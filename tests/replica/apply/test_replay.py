@@ -13,12 +13,15 @@ import pytest
 from raftplug import codec
 from raftplug._base.constants import SEAL, STALE, TRANSITION
 from raftplug._base.settings import Settings
+from raftplug._base.statuses import Status
 from raftplug._machine.adapters import Adapter
 from raftplug._machine.state_machine import StateMachine
 from raftplug.core import load
 from raftplug.errors import Diverged, MachineFailed, Unavailable
 from raftplug.node.shutdown import Shutdown
 from raftplug.replica.apply.checksums import checksum_of
+from raftplug.replica.apply.replay import Replay
+from raftplug.storage.interface import Repair
 from raftplug.storage.outcome_file import OutcomeFile
 from support.world import IDS, Counter, World
 
@@ -393,3 +396,18 @@ def test_machine_failed_error_names_the_entry_index_even_if_that_entry_was_compa
     with mock.patch.object(python.Applier, "running", return_value=(entry, entry)):
         driver.replay.name_entry(error)
     assert str(error) == f"it failed; it stopped at entry {entry} of group counters"
+
+
+def test_rewind_during_log_repair_keeps_replaying_until_an_entry_exceeds_the_repair_term(core: Any) -> None:
+    """The log has lost entries 2 to 9, of terms up to 3, whose effects callers may have seen."""
+    log, status = core.Log(), core.ReplicaStatus()
+    log.append(1, TRANSITION, b"")
+    context = mock.Mock(group="g", raft=mock.Mock(log=log, now=0), replica_status=status, settings=Settings())
+    context.environment.outcomes = core.Outcomes(OutcomeFile(), None)
+    replay = Replay(context, mock.Mock(on_disk=0), mock.Mock(repair=Repair(9, 3)))
+    replay.rewind(1)
+    for term in (2, 3):
+        replay.catch_up(log.append(term, TRANSITION, b""))
+        assert status.has(Status.REPLAYING)
+    replay.catch_up(log.append(4, TRANSITION, b""))
+    assert not status.has(Status.REPLAYING)
