@@ -12,7 +12,7 @@ import pytest
 import raftplug
 from raftplug import core
 from raftplug.problems import CODES
-from raftplug.testing import VirtualCluster
+from raftplug.testing import VirtualCluster, advance
 from raftplug.transport.embedded_server import EmbeddedServer
 from support import servers
 from support.dev import dev
@@ -191,12 +191,21 @@ def test_examples_of_the_keyed_objects_and_side_effects_guides_run(capsys):
 @pytest.mark.slow
 @pytest.mark.every_commit
 def test_examples_of_the_replicated_classes_guide_run():
-    define, call, wait, mirror, stored, validate, own, test = blocks((DOCS / "replicated.md").read_text(), "python")
+    define, call, wait, mirror, stored, validate, _, own, test = blocks((DOCS / "replicated.md").read_text(), "python")
     wait = textwrap.indent(wait.replace("timeout=30", "timeout=0") + "    break", "    ")
     cluster = "from raftplug.testing import ThreeNodes\nthree = ThreeNodes(Stock).__enter__()\nclient = three.client\n"
     end = "import asyncio\nasyncio.run(main())\nthree.__exit__()\ntest_a_hold_expires()"
     program = f"{define}{stored}{validate}{own}{cluster}{call}{mirror}{test}async def main():\n{wait}\n{end}"
     assert python("-c", program) == "3\n2\n0\n"
+
+
+def test_periodic_timer_example_fires_in_every_period():
+    (example,) = blocks(section("replicated.md", "Time, ids and timers"), "python")
+    exec(example, names := {"raftplug": raftplug, "logged": raftplug.logged})  # noqa: S102
+    limit = names["RateLimit"]()
+    for _ in range(3):
+        assert sum(limit.allow() for _ in range(101)) == 100
+        advance(limit, 60)
 
 
 def embedding_example(word, server, page="embedding.md"):
