@@ -36,10 +36,13 @@ class Releases(NodeProcesses):
             "old without tzdata": [directory / "src", directory / "hide", TESTS],
         }
 
+    def begin(self, release, id, **environment):
+        path = ":".join(map(str, self.paths[release]))
+        self.start(id, "--bootstrap", "--peers", ",".join(PEERS), PYTHONPATH=path, **PYTHON_CORE, **environment)
+
     def run(self, release, *ids, **environment):
         for id in ids:
-            path = ":".join(map(str, self.paths[release]))
-            self.start(id, "--bootstrap", "--peers", ",".join(PEERS), PYTHONPATH=path, **PYTHON_CORE, **environment)
+            self.begin(release, id, **environment)
         self.wait_for(*ids)
 
     def poison(self, transition):
@@ -151,3 +154,25 @@ def test_entry_skipped_on_0_9_2_stays_skipped_after_upgrade_catch_up_and_restore
     with NodeProcesses(PROFILE, (), directory=tmp_path) as restored:
         restored.start("p1", PYTHONPATH=str(TESTS))
         assert restored.client.propose(["keep", 1], timeout=TIMEOUT_S) == 3
+
+
+def test_killed_node_can_roll_back_past_an_unknown_time_zone_only_after_a_graceful_shutdown(tmp_path):
+    """These are the steps in docs/upgrading.md."""
+    with Releases(PROFILE, tmp_path) as cluster:
+        cluster.run("new", *PEERS)
+        cluster.client.propose(["keep", 1], timeout=TIMEOUT_S)
+        with pytest.raises(TransitionFailed, match="no such time zone"):
+            cluster.client.propose(ZONE_CALL, timeout=TIMEOUT_S)
+        cluster.check_agreement()
+        cluster.kill("n1")
+        cluster.begin("old", "n1")
+        assert cluster.nodes.pop("n1").wait() == 1
+        assert "it stopped at entry" in cluster.log("n1")
+
+        cluster.run("new", "n1")
+        for id in PEERS:
+            cluster.check_agreement()
+            assert cluster.nodes.pop(id).end(signal.SIGTERM) == 0
+            cluster.run("old", id)
+        assert cluster.client.propose(["keep", 1], timeout=TIMEOUT_S) == 2
+        cluster.check_agreement()
