@@ -95,7 +95,7 @@ groups:
         for: 20m # A rolling restart that adds a group takes a while.
         labels: {severity: warning}
         annotations:
-          summary: "Group {{ $labels.group }} is configured but not founded; see raftplug status"
+          summary: "Group {{ $labels.group }} is configured but not bootstrapped; see raftplug status"
       - alert: RaftplugProblem # Covers all other problem codes, including those of plugins.
         expr: >-
           raftplug_problem{
