@@ -50,6 +50,7 @@ CART_FIGURES = {
     "entries_per_commit": "log entries per sync of a node",
 }
 CART_PEERS = {"transaction": "a transaction", "statement": "one statement"}
+READ_LOADS = {"get": "linearizable get", "lock": "lock and unlock", "select": "SQL point read"}
 
 IN_COMPARISON = {("commit", 16, 1), ("commit", 16, 1024)}  # The table of `raftplug bench` has these loads of the core.
 
@@ -360,6 +361,21 @@ def per_key(smoke: bool) -> Section:
     return Section(cart_table("calls per second", rows, found), headlines)
 
 
+def reads(smoke: bool) -> Section:
+    found = script("machines/reads.py", rounds=1 if smoke else 11, seconds=0.1 if smoke else 1)
+    rows, headlines = [], {}
+    for each in found["loads"]:
+        ours = each["per_s"].pop("raftplug")
+        [(peer, theirs)] = each["per_s"].items()
+        label = f"{READ_LOADS[each['load']]}, {each['callers']} at a time"
+        rows.append([label, median(ours), peer, median(theirs), cell(ratios(ours, theirs), 2)])
+        headlines[f"reads.{each['load']}.{each['callers']}"] = (
+            f"{median(ours, 2)} calls/s | {peer.split()[0]}: {median(theirs, 2)} calls/s"
+        )
+    text = table(["load", "raftplug, calls/s", "compared with", "its calls/s", "ratio"], rows)
+    return Section(f"{text}\n\n{found['rounds']} shuffled runs of {found['seconds']:g} s each.", headlines)
+
+
 def per_key_more(smoke: bool) -> Section:
     found = run_carts(smoke, "retried", "fleet", "large")
     digits = {"raftplug": 3, **dict.fromkeys(CART_PEERS, 3), **{f"over_{name}": 2 for name in CART_PEERS}}
@@ -602,6 +618,7 @@ SECTIONS: dict[str, Callable[[bool], Section]] = {
     "peers": libraries,
     "per_key": per_key,
     "per_key_more": per_key_more,
+    "reads": reads,
     "objects": objects,
     "bulk": bulk,
     "passes": passes,
