@@ -9,13 +9,14 @@ import sys
 import zoneinfo
 from contextlib import contextmanager
 from datetime import UTC, datetime
+from unittest.mock import Mock
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 import pytest
 
 import raftplug
 from raftplug._machine.adapters import MigrationFailed
-from raftplug.errors import LocalFailure, TransitionFailed
+from raftplug.errors import InvalidTransition, LocalFailure, TransitionFailed
 from raftplug.replica.apply import results
 from raftplug.testing import VirtualCluster
 from support.carts import Driven
@@ -111,6 +112,21 @@ def test_invalid_time_zone_or_timestamp_in_migrate_raises_migration_failed(call,
         profile.upgrade()
 
 
+def test_io_error_in_migrate_is_not_converted_to_migration_failed(directory):
+    class Migrating(Profile):
+        version = Profile.version + 1
+
+        def migrate(self, old_version):
+            if self.value:
+                raise OSError(errno.EIO, "I/O error")
+
+    profile = Driven(Profile, directory)
+    profile.call("ann", "keep", 1)
+    profile.restart(Migrating)
+    with pytest.raises(OSError, match="I/O error"):
+        profile.upgrade()
+
+
 def test_failure_from_an_unknown_time_zone_uses_up_the_idempotency_key():
     with VirtualCluster(Profile) as cluster:
         profile = raftplug.proxy(Profile, cluster.client)
@@ -140,6 +156,29 @@ def test_loading_a_snapshot_with_a_missing_time_zone_stops_the_replica(make, tmp
         failure_of(profile.restart, None, snapshot)
 
 
+def test_loading_a_snapshot_propagates_an_io_error_from_a_time_zone_file(monkeypatch):
+    profile = Driven(Profile)
+    profile.call("ann", "keep", profile.machine.types.encode(datetime(2030, 1, 1, tzinfo=ZoneInfo("Europe/Paris"))))
+    snapshot = profile.snapshot()
+    monkeypatch.setattr("raftplug.typed.scalars.ZoneInfo", Mock(side_effect=OSError(errno.EIO, "I/O error")))
+    with pytest.raises(OSError, match="I/O error"):
+        profile.restart(None, snapshot)
+
+
+def test_stored_value_that_its_load_function_rejects_is_not_blamed_on_the_host():
+    def reject(name):
+        raise ValueError("not in Asia")
+
+    class Stricter(Profile):
+        types = raftplug.Types(raftplug.StoredAs(ZoneInfo, str, reject))
+
+    profile = Driven(Profile)
+    profile.call("ann", "move_to", "Europe/Paris")
+    with pytest.raises(InvalidTransition, match="cannot load this ZoneInfo: ValueError: not in Asia") as raised:
+        profile.restart(Stricter)
+    assert raised.value.__cause__ is None  # The original exception could quote a secret.
+
+
 def raise_during(error, context):
     error.__context__ = context
     raise error
@@ -160,12 +199,13 @@ def while_disk_is_full(function, *arguments):
         (raise_during, OSError(errno.EOVERFLOW, "Value too large", "/data/large-file"), None),
         (raise_during, ZoneInfoNotFoundError(), OSError(errno.EIO, "I/O error", "/lib/tzdata/zoneinfo/UTC")),
         (raise_during, ZoneInfoNotFoundError(), FileNotFoundError(errno.ENOENT, "No such file", "/etc/shop/zones")),
+        (raise_during, KeyError(), FileNotFoundError(errno.ENOENT, "No such file", "/lib/tzdata/zones")),
         (while_disk_is_full, ZoneInfo, UNKNOWN_ZONE),
         (while_disk_is_full, datetime.fromtimestamp, NANOSECONDS, UTC),
     ],
 )
 def test_oserror_not_caused_by_an_invalid_time_zone_or_timestamp_stops_the_replica(call):
-    with pytest.raises((OSError, ZoneInfoNotFoundError)):
+    with pytest.raises((OSError, KeyError)):  # ZoneInfoNotFoundError is a KeyError.
         failure_of(*call)
 
 

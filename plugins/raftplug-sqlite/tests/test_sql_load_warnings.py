@@ -80,4 +80,4 @@ def test_load_succeeds_if_the_schema_cannot_be_read_afterwards(database, three, 
 )
 def test_only_a_time_zone_that_is_a_date_modifier_causes_a_warning(expression, warns, caplog):
     mistakes.warn_of_time_zones([("view", "v", f"create view v as select {expression} from t")])
-    assert ("view 'v'" in caplog.text) == warns
+    assert ["view 'v'" in text for text in caplog.messages if "date modifier" in text] == ([True] if warns else [])

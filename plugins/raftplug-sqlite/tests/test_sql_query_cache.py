@@ -270,6 +270,15 @@ def test_query_in_a_writing_transaction_never_finds_a_cached_write(db):
     assert db.values(ticket=ticket) == [1, 2, 3]
 
 
+def test_select_in_a_log_entry_gets_no_extra_steps_when_it_is_repeated(db, monkeypatch):
+    # A restarted replica has an empty cache, so caching on the write connection would make the replicas diverge.
+    sql = f"{COUNT} select max(n) from r"
+    with monkeypatch.context() as patch:
+        patch.setattr(QueryCache, "admit", lambda *_: None)
+        needed = next(steps for steps in range(STRIDE, 10**5, STRIDE) if db.errors(sql, steps=steps) == [None])
+    assert [db.errors(sql, steps=needed - STRIDE) for _ in range(4)] == [["InterruptError"]] * 4
+
+
 @pytest.mark.parametrize("parameters", [[bytes(100_000)], ["é" * 100_000], {"1": bytes(100_000)}])
 def test_cache_retains_no_large_parameters(db, parameters):
     db.values()
@@ -297,6 +306,15 @@ def test_cache_stays_within_its_memory_when_short_texts_are_large_statements(db,
         else:
             sizes.append(statement_bytes(connection_of(db)))
     assert max(sizes) <= query_cache.MAX_BYTES
+
+
+def test_cache_is_emptied_even_if_other_threads_hide_its_growth(db, monkeypatch):
+    monkeypatch.setattr(apsw, "memory_used", lambda: 0)  # As if they freed as much memory as each query allocates.
+    monkeypatch.setattr(query_cache, "_MEASURE_EVERY_BYTES", 3 * query_cache._MIN_GROWTH_BYTES)
+    db(f"create view v as select '{'x' * 900_000}' as text")
+    for _ in range(4):  # The last three runs use the cache.
+        db.query("select 0" + " union all select length(text) from v" * 5)
+    assert statement_bytes(connection_of(db)) <= query_cache.MAX_BYTES
 
 
 def test_cache_pauses_after_it_overflows_and_then_resumes(prepared, db, monkeypatch):

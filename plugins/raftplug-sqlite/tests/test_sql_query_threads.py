@@ -9,6 +9,7 @@ from queue import SimpleQueue
 import pytest
 import sql_replica
 from raftplug_sqlite import libraries, query_threads
+from raftplug_sqlite.machine import Machine
 from raftplug_sqlite.query_threads import QueryThreads
 
 from support.waiting import wait_until
@@ -129,6 +130,15 @@ def test_stop_waits_for_the_running_job_drops_queued_jobs_and_refuses_new_ones(p
         release.set()
         stopped.result(TIMEOUT_S)
     assert finished == []
+
+
+def test_closing_the_machine_ends_its_query_threads(tmp_path):
+    db = sql_replica.Replica(tmp_path, Machine.version)
+    before = set(threading.enumerate())
+    assert db.values() == [1]
+    started = [thread for thread in set(threading.enumerate()) - before if thread.name.startswith("raftplug-sqlite")]
+    db.machine.close()
+    assert {thread.is_alive() for thread in started} == {False}
 
 
 def test_every_job_runs_once_when_several_threads_submit_short_and_slow_jobs(threads):

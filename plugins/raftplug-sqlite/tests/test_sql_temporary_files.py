@@ -185,6 +185,19 @@ def test_a_replica_is_not_rebuilt_until_there_is_more_space_than_its_temporary_f
     assert raised.value.reset()
 
 
+def test_rebuild_after_a_temporary_file_fills_the_data_disk_also_waits_for_room_for_the_database(newest, monkeypatch):
+    assert newest.errors(f"create table wide as {NUMBERS} select zeroblob(2000) from r", steps=10**8) == [None]  # 6 MB
+    free = 2 * MIB
+    monkeypatch.delenv("SQLITE_TMPDIR", raising=False)
+    monkeypatch.setattr(files.TemporaryChecksums, "write_range", Mock(side_effect=apsw.FullError))
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: Mock(free=free))
+    with pytest.raises(OutOfSpace) as raised:
+        newest(SORTING_WRITE, steps=10**8)
+    assert not raised.value.reset()
+    free += 2 * MIB
+    assert raised.value.reset()
+
+
 @pytest.mark.slow
 @pytest.mark.process
 def test_a_write_whose_temporary_file_reaches_a_file_size_limit_resumes_once_it_is_raised(tmp_path):

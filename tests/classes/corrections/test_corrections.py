@@ -12,6 +12,7 @@ from decimal import Decimal
 from fractions import Fraction
 from ipaddress import IPv4Address
 from typing import Any, Literal, NamedTuple, TypedDict
+from unittest.mock import Mock
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
@@ -225,6 +226,29 @@ def test_correction_converts_json_to_the_annotated_or_stored_type(driven):
 def test_correction_preview_rejects_an_invalid_value_with_the_reason(single, text, error):
     with pytest.raises(errors.InvalidArgument, match=error):
         preview(single, text)
+
+
+def test_correction_preview_does_not_blame_the_value_for_a_memory_error_in_its_constructor(single, monkeypatch):
+    monkeypatch.setattr(Hold, "__post_init__", Mock(side_effect=MemoryError))
+    with pytest.raises(MemoryError):
+        preview(single, {"holds": [{"amount": "2", "tags": [], "card": "visa"}]})
+
+
+def test_correction_preview_does_not_blame_the_value_for_a_wrapped_memory_error_in_its_load_function():
+    def load(text):
+        if text == "2j":
+            raise ValueError("cannot parse") from MemoryError()
+        return complex(text)
+
+    class Signal(raftplug.Replicated):
+        types = raftplug.Types(raftplug.StoredAs(complex, str, load))
+
+        def __init__(self):
+            self.phase = 1j
+
+    with pytest.raises(ValueError, match=r"^cannot parse$") as raised:
+        preview(Driven(Signal), {"phase": "2j"})
+    assert type(raised.value.__cause__) is MemoryError
 
 
 @pytest.mark.slow

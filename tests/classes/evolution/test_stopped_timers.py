@@ -124,6 +124,14 @@ def test_redeployment_does_not_warn_about_one_shot_or_still_running_timers(old, 
     assert redeploy(old, new, seconds) == (runs, False)
 
 
+@pytest.mark.parametrize("only_keys", [False, True])
+@pytest.mark.parametrize("redeploy", ["single"], indirect=True)
+def test_schema_change_does_not_warn_about_a_finished_timer_that_never_left_init(redeploy, only_keys):
+    # The new attribute changes the schema.  Without such a change, a deployment does not check the timers.
+    old, new = edition(TIMER, ""), edition(f"self.added = 0; {TIMER}", f"self.runs < 0 and {TIMER}")
+    assert redeploy(old, new, only_keys=only_keys) == (False, False)
+
+
 @pytest.mark.slow_cases
 def test_exception_in_the_stopped_timer_check_does_not_fail_the_deployment(redeploy, monkeypatch):
     monkeypatch.setattr(stopped_timers, "_may_repeat", lambda *_: 1 / 0)

@@ -9,6 +9,7 @@ from raftplug.node.disk_speed import DiskSpeed
 from raftplug.node.monitoring.diagnostics import Diagnostics
 from raftplug.node.monitoring.health import Health
 from raftplug.node.monitoring.overview import Overview
+from raftplug.problems import Problem
 from raftplug.transport.memory import MemoryCluster
 from support.deployment import Deployment, Ledger
 from support.world import IDS, World
@@ -55,6 +56,15 @@ def test_faulty_problems_method_of_a_transport_appears_in_the_status(tmp_path, m
         monkeypatch.setattr(MemoryCluster, "problems", problems)
         cluster.sleep(10)  # The node also reads the problems whenever it renews its discovery record.
         assert node.status()["problems"] == [text]
+
+
+def test_status_keeps_the_code_and_remedy_of_a_transport_problem(tmp_path, monkeypatch):
+    details = {"code": "broker_down", "text": "the broker is down", "remedy": "start the broker"}
+    with Deployment(tmp_path, peers=["n1"]) as cluster:
+        node = cluster.start("n1").nodes["n1"]
+        cluster.client().propose(1)
+        monkeypatch.setattr(MemoryCluster, "problems", lambda _: [Problem(**details)])
+        assert node.status()["problem_details"] == [details]
 
 
 def test_error_in_node_status_raises_unavailable_and_stops_no_node(tmp_path, monkeypatch):

@@ -122,6 +122,16 @@ def test_a_learner_logs_an_outage_although_it_still_reaches_the_former_leader(co
     ]
 
 
+def test_a_witness_that_hears_from_a_busy_leader_logs_no_outage(core, lines):
+    world = World(core, witnesses=["n3"])
+    leader = world.elect()
+    world.cut.update(others(leader, "n3"))
+    for _ in range(60):  # The writes keep the group from quiescing.
+        world.propose(leader, {"add": 1})
+        world.run(100)
+    assert lines("n3") == []
+
+
 def test_a_failed_replica_does_not_report_an_outage_of_its_working_group(core, lines):
     world = World(core, groups=["a", "b"])
     leader = world.elect()
@@ -145,6 +155,20 @@ def test_warnings_about_groups_that_fail_one_after_another_are_three_seconds_apa
         outages.tick(world.now + step * 100_000, leaderless=len(stalled))
     named = [re.findall(r"g\d", text) for _, text in lines()]
     assert named == [groups[:2], groups[2:5], groups[5:]]
+
+
+def test_groups_that_recover_within_three_seconds_of_the_first_share_a_line(core, lines):
+    recovery_steps = {"g0": 40, "g1": 60, "g2": 80, "g3": 130}  # A step is 0.1 s.
+    world = World(core, groups=list(recovery_steps))
+    world.elect()
+    stalled = set(recovery_steps)
+    outages = world.nodes["n1"].outages
+    outages._has_leader = lambda driver, now: driver.group not in stalled
+    for step in range(135):
+        stalled -= {group for group in stalled if recovery_steps[group] == step}
+        outages.tick(world.now + step * 100_000, leaderless=len(stalled))
+    named = [re.findall(r"g\d", text) for level, text in lines() if level == "INFO"]
+    assert named == [["g0", "g1"], ["g2"], ["g3"]]
 
 
 def test_outage_warning_comes_later_with_a_longer_election_timeout(core, lines):
@@ -244,6 +268,14 @@ def test_rolling_restart_that_adds_a_group_logs_no_outage(deployment, lines):
     deployment.client("b").propose(1)
     deployment.stop()
     assert lines() == []
+
+
+def test_a_node_that_waits_for_its_peers_to_bootstrap_logs_no_outage(tmp_path, lines):
+    with Deployment(tmp_path) as deployment:
+        node = deployment.start("n1").nodes["n1"]
+        deployment.sleep(10)
+        assert "not_member" in [problem["code"] for problem in node.status()["problem_details"]]
+        assert lines() == []
 
 
 @pytest.mark.slow

@@ -127,6 +127,28 @@ def test_writes_to_any_group_cause_one_missing_sigterm_handler_warning(core, cap
     assert "group c may be unable to start" in caplog.text
 
 
+def test_writes_to_several_groups_cause_only_one_missing_sigterm_handler_warning(core, caplog):
+    world = World(core, groups=("a", "b"))
+    restart_unhandled(world, "n1")
+    world.elect()
+    world.run(300)
+    for group in "abab":
+        world.result(world.propose("n1", ADD, group=group))
+    assert warnings(caplog) == 1
+
+
+def test_state_machine_with_stable_transitions_causes_no_missing_sigterm_handler_warning(core, caplog):
+    class Stable(Counter):
+        stable_transitions = True
+
+    world = World(core, machine=Stable)
+    restart_unhandled(world, "n1")
+    world.elect()
+    world.run(300)
+    assert world.result(world.propose("n1", ADD)) == 1
+    assert warnings(caplog) == 0
+
+
 def test_handler_installed_before_the_first_write_prevents_the_sigterm_warning(core, caplog):
     world, handlers = World(core), []
     world.restart("n1", is_sigterm_handled=lambda: bool(handlers))

@@ -411,3 +411,16 @@ def test_rewind_during_log_repair_keeps_replaying_until_an_entry_exceeds_the_rep
         assert status.has(Status.REPLAYING)
     replay.catch_up(log.append(4, TRANSITION, b""))
     assert not status.has(Status.REPLAYING)
+
+
+def test_rewind_keeps_replaying_through_the_terms_that_began_after_startup(core: Any) -> None:
+    log, status = core.Log(), core.ReplicaStatus()
+    context = mock.Mock(group="g", raft=mock.Mock(log=log, now=0), replica_status=status, settings=Settings())
+    context.environment.outcomes = core.Outcomes(OutcomeFile(), None)
+    replay = Replay(context, mock.Mock(on_disk=0), mock.Mock(repair=None))
+    earlier, served = (log.append(2, TRANSITION, b"") for _ in range(2))
+    replay.rewind(served)
+    replay.catch_up(earlier)
+    assert status.has(Status.REPLAYING)
+    replay.catch_up(served)
+    assert not status.has(Status.REPLAYING)
