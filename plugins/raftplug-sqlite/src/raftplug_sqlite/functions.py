@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Iterable
 from functools import cached_property, partial
 from hashlib import shake_128
@@ -12,7 +11,7 @@ from typing import Any, Final
 
 import apsw
 
-from raftplug_sqlite import dates, libraries, regexp
+from raftplug_sqlite import dates, libraries, regexp, scans
 from raftplug_sqlite.django.functions import FUNCTIONS
 from raftplug_sqlite.results import unsupported
 
@@ -28,10 +27,16 @@ _LOCAL: Final = {
     "sqlite_compileoption_used": (1,),
     "rtreecheck": (-1,),
 }
-_CHANGES: Final = re.compile(r"""\bchanges["\]`]?\s*(?:\(\s*[)*/-]|/\*|--)""", re.IGNORECASE)
-_MAY_INDEX: Final = re.compile(r"\b(?:index|as)\b", re.IGNORECASE)
 _MAX_PRIMED: Final = 1009
 _MAX_DRAWN: Final = 512
+
+
+def dates_to_check(calls: dates.Calls, parameter_sets: Iterable[Any]) -> frozenset[dates.Function]:
+    """Return the date functions that could receive a time zone modifier from a statement's text or parameters."""
+    values = chain.from_iterable(row.values() if type(row) is dict else row for row in parameter_sets)
+    if calls.bound and any(map(dates.is_zone, values)):
+        return calls.computed | calls.bound
+    return calls.computed
 
 
 class _Sink:
@@ -88,7 +93,7 @@ class Functions:
             for count in counts:
                 define(name, partial(unsupported, f"{name}()"), count)
         if revision == 1:
-            self._replace(product(dates.FIRST_MODIFIER, range(MAX_ARGUMENTS + 1)))
+            self.replace_dates(product(dates.FIRST_MODIFIER, range(MAX_ARGUMENTS + 1)))
 
     def extend(
         self, installed: Iterable[libraries.Function], charge: libraries.Charge, note: Callable[[Any], None]
@@ -118,16 +123,18 @@ class Functions:
     def begin_call(self, seed: Callable[[], bytes], draws: int) -> None:
         self.seed, self.draws, self._entropy = seed, draws, b""
 
-    def learn(self, definition: str) -> None:
-        """Scan the SQL that defines a table, index, view or trigger, and set up the functions that it uses.
+    def learn(self, definition: scans.Definition) -> None:
+        """Set up the functions that a table, index, view or trigger uses.
 
         Replace any date function that could receive a time zone modifier.  Also record whether the SQL calls changes(),
         which then needs extra work before each write (`prime`), and which Python functions an index may call.
         """
-        self.begin_statement(dates.calls_in(definition), (), ())
-        self.needs_priming |= self._revision > 1 and bool(_CHANGES.search(definition))
-        if _MAY_INDEX.search(definition):
-            for name in self._is_indexed.keys() & re.split(r"(?a)\W", definition.lower()):
+        if definition.date_calls is not dates.NONE:
+            self.begin_statement(definition.date_calls, (), ())
+        if definition.calls_changes and self._revision > 1:
+            self.needs_priming = True
+        for name in definition.indexed:
+            if name in self._is_indexed:
                 self._is_indexed[name] = True
 
     def begin_statement(self, calls: dates.Calls, parameters: Any, more: Iterable[Any]) -> None:
@@ -146,10 +153,7 @@ class Functions:
             self._regexp.forget()
         if calls is not dates.NONE and self._revision > 1:
             self._stored |= calls.stored
-            self._replace(calls.computed)
-            values = chain.from_iterable(row.values() if type(row) is dict else row for row in (parameters, *more))
-            if calls.bound and any(map(dates.is_zone, values)):
-                self._replace(calls.bound)
+            self.replace_dates(dates_to_check(calls, (parameters, *more)))
 
     @cached_property
     def _sink(self) -> str:
@@ -178,7 +182,8 @@ class Functions:
             return self.changes
         return own
 
-    def _replace(self, functions: Iterable[dates.Function]) -> None:
+    def replace_dates(self, functions: Iterable[dates.Function]) -> None:
+        """Replace built-in date functions with versions that reject time zone modifiers.  This cannot be undone."""
         for name, count in functions:
             if dates.FIRST_MODIFIER[name] < count <= MAX_ARGUMENTS and (name, count) not in self.replaced:
                 self.replaced.add((name, count))
@@ -193,7 +198,8 @@ class Functions:
         The alias is the function's name plus a random suffix (the name of the connection's VFS).
         """
         parts, start = [], 0
-        places = dates.calls_in(sql).places
+        _, calls = scans.statement(sql)
+        places = calls.places
         has_zone = places and any(map(dates.is_zone, parameters.values() if type(parameters) is dict else parameters))
         for end, function, is_computed in places:
             if (is_computed or has_zone) and function not in self.replaced:
