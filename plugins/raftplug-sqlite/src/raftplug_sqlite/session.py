@@ -15,7 +15,7 @@ from contextlib import suppress
 from itertools import count
 from typing import Any
 
-from raftplug import Client, Future
+from raftplug import Client
 from raftplug.errors import QueryFailed, TooLarge, Unavailable
 from raftplug.facade import Steps
 from raftplug.outcomes import was_executed
@@ -32,15 +32,6 @@ _MOVES = 3
 _READER_WAITS_S = 5.0
 _LOG_WAITS_S = 0.05
 _LOST = "its snapshot was lost, by a crash of nodes or at a limit, and its reads have changed; roll back and retry"
-
-
-def _either(first: Future[Any], second: Future[Any]) -> Future[None]:
-    """Return a future that completes as soon as either of two futures does."""
-    either: Future[None] = Future()
-    finished = count()
-    for each in (first, second):
-        each.when_done(lambda _: None if next(finished) else either.set_result(None))
-    return either
 
 
 class Session(_Calls):
@@ -226,24 +217,26 @@ class Session(_Calls):
         patience = int((PATIENCE + 2 * self._reading_s) * 1e6)
         if not is_view:
             with suppress(sqlite3.OperationalError):
-                return (ticket := (yield from self._turn(_READER_WAITS_S, patience=patience))), ticket >= FIRST_LOCAL
+                ticket = yield from self._turn(self._deadline(_READER_WAITS_S), is_writer=False, patience=patience)
+                return ticket, ticket >= FIRST_LOCAL
         elif self._overtaken is not None and not self._overtaken.done() and (local := (yield from self._local_view())):
             return local["ticket"], True
         if answer := (yield from self._take({"op": "begin", "view": True})):
+            yield from self._renew_if_due(answer["ticket"], self._deadline(_READER_WAITS_S))
             return answer["ticket"], True
-        return (yield from self._turn(patience=patience)), False
+        return (yield from self._turn(self._deadline(), patience=patience)), False
 
     def _await_ticket(self, future: Any, transition: Result) -> Steps[Any]:
         """Wait for `future`, the response to a `transition` that begins a transaction, and return the response.
 
         The transition can be stuck in the Raft log behind a long-running statement.  A transaction that starts by
         reading need not wait for that.  After a delay, it asks a single replica for a view, which needs no log entry.
-        If it gets that view first, it gives up the original request.
+        If it gets that view first, it gives up the original request.  A transaction without "patience", as after BEGIN
+        IMMEDIATE, needs the turn, and keeps waiting.
         """
         seconds = _LOG_WAITS_S if "view" in transition else _READER_WAITS_S
-        while ("view" in transition or "patience" in transition) and not future.done():
-            yield _either(future, self._client.sleep_async(seconds))
-            if not future.done() and (answer := (yield from self._local_view())):
+        while ("view" in transition or transition.get("patience")) and not future.done():
+            if not (yield from self._ends_within(future, seconds)) and (answer := (yield from self._local_view())):
                 if future.done():
                     self._abandon(answer["ticket"])
                     break
@@ -411,7 +404,7 @@ class Session(_Calls):
         The transaction keeps its read view while it waits.
         """
         self._require_own_transaction()
-        view, ticket = self._ticket, (yield from self._turn())
+        view, ticket = self._ticket, (yield from self._turn(self._deadline()))
         self._leave()
         self._enter(ticket, self._setting, True)
         self._is_view, self._conflict, is_current = False, True, False
