@@ -113,6 +113,7 @@ STRING, BINARY, NUMBER, DATETIME, ROWID = str, bytes, float, Timestamp, int
 
 _QUERIES = {"select", "values", "with", "explain", "pragma"}
 _LEVELS = ("SNAPSHOT", "SERIALIZABLE", "READ COMMITTED", "AUTOCOMMIT")
+_LEVELS_OF_SQLITE3 = ("", "DEFERRED", "IMMEDIATE", "EXCLUSIVE")
 # Without a URL, this default stands for the configured group.
 _DEFAULT_GROUP: str = signature(Client).parameters["group"].default
 _OF_CLIENT = set(signature(Client).parameters)
@@ -122,6 +123,14 @@ _CALL_ROWS = 20_000
 
 class CommitUnknown(OperationalError):
     """No response arrived within the timeout.  The write took effect either once or not at all."""
+
+
+class _ReadCommitted(str):
+    """The type of the empty string that `isolation_level` returns at READ COMMITTED.
+
+    Programs put that value into statements, as in f"BEGIN {db.isolation_level}", so it cannot name the level.  But
+    assigning it again must not have the effect of a plain "", which returns to the default level.
+    """
 
 
 @contextmanager
@@ -260,7 +269,11 @@ class Connection:
         )
         self._autocommit = self._closed = False
         self.serializable, self.total_changes = _flag(serializable, "serializable"), 0
+        # "" and "AUTOCOMMIT" do not say whether transactions are serializable.  This set holds those of the two with
+        # which they have been.  Assigning such a level makes them serializable again.
+        self._serializable_levels: set[str] = set()
         self.isolation_level = isolation_level
+        self._serializable_levels = {""} if self.serializable else set()
         if autocommit != LEGACY_TRANSACTION_CONTROL:
             self._autocommit |= _flag(autocommit, "autocommit")
         self.row_factory: Callable[[Any, tuple[Any, ...]], Any] | None = None
@@ -286,15 +299,22 @@ class Connection:
     def isolation_level(self) -> str | None:
         """The isolation level.  As in `sqlite3`, None means autocommit.
 
-        Setting it to "SNAPSHOT" takes effect with the next transaction.
+        Setting it to "SNAPSHOT" takes effect with the next transaction.  Assigning a value that you saved earlier
+        restores the earlier level, or keeps a stronger one.
         """
-        return None if self._autocommit else "SNAPSHOT" if self._session.snapshot else ""
+        if self._autocommit:
+            return None
+        return "SNAPSHOT" if self._session.snapshot else "" if self.serializable else _ReadCommitted()
 
     @isolation_level.setter
     def isolation_level(self, value: str | None) -> None:
         level = "AUTOCOMMIT" if value is None else str(value).upper().replace("_", " ")
-        if level not in (*_LEVELS, "", "DEFERRED", "IMMEDIATE", "EXCLUSIVE"):
+        if level not in (*_LEVELS, *_LEVELS_OF_SQLITE3):
             warnings.warn(f"unknown isolation_level {value!r} is ignored: use {', '.join(_LEVELS)}", stacklevel=3)
+        if self.serializable:
+            self._serializable_levels.add("AUTOCOMMIT" if self._autocommit else "")
+        elif not isinstance(value, _ReadCommitted):
+            self.serializable = ("" if level in _LEVELS_OF_SQLITE3 else level) in self._serializable_levels
         self.autocommit, self._session.snapshot = level == "AUTOCOMMIT", level == "SNAPSHOT"
         self._level_autocommits = level == "AUTOCOMMIT"
         self.serializable = {"SERIALIZABLE": True, "READ COMMITTED": False}.get(level, self.serializable)
@@ -303,6 +323,18 @@ class Connection:
     def in_transaction(self) -> bool:
         """Whether a transaction is open."""
         return self._session.is_open
+
+    def _warn_of_locking_read(self, method: str) -> None:
+        """Warn if the next query, which an ORM's `method` has marked as locking, protects nothing.
+
+        Beginning a serializable transaction instead would hide all new rows from a program that polls without commits.
+        """
+        if not (self.serializable or self._session.snapshot or self._autocommit or self.in_transaction):
+            with suppress(Exception):  # The program's logging handler may raise.
+                warn_once(
+                    f"{method}() locks nothing at READ COMMITTED, so an update can be lost: "
+                    "use the default isolation level for this transaction"
+                )
 
     def _check(self) -> None:
         if self._closed:

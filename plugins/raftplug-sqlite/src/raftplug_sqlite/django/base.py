@@ -15,6 +15,7 @@ from uuid import UUID
 from django.core.exceptions import ImproperlyConfigured
 from django.db.backends.sqlite3 import base as sqlite
 from django.db.models.expressions import DatabaseDefault
+from django.db.models.sql.compiler import SQLCompiler
 from django.db.utils import DatabaseErrorWrapper, Error
 from django.utils.asyncio import async_unsafe
 from django.utils.functional import cached_property
@@ -84,7 +85,21 @@ def _parameters_of(value: Any) -> int:
     return 1 if isinstance(value, _PLAIN) else MAX_PARAMETERS
 
 
+class _QueryCompiler(SQLCompiler):
+    def execute_sql(self, *arguments: Any, **options: Any) -> Any:
+        """Run a query.  Warn if it is a locking read that locks nothing, as outside `atomic()` at READ COMMITTED."""
+        if self.query.select_for_update:
+            self.connection.ensure_connection()
+            if isinstance(connection := self.connection.connection, dbapi.Connection):
+                connection._warn_of_locking_read("select_for_update")
+        return super().execute_sql(*arguments, **options)
+
+
 class DatabaseOperations(sqlite.DatabaseOperations):
+    def compiler(self, compiler_name: str) -> Any:
+        found = super().compiler(compiler_name)
+        return _QueryCompiler if found is SQLCompiler else found
+
     def bulk_batch_size(self, fields: list[Any], objs: list[Any]) -> int:
         """Return the batch size for bulk operations.
 
