@@ -3,7 +3,7 @@
 import pytest
 import sql_replica
 from raftplug_sqlite.engine import Engine
-from raftplug_sqlite.turns import LEASE_US
+from raftplug_sqlite.turns import LEASE_US, Ticket, Turns
 from sql_replica import insert
 
 from raftplug import Wait
@@ -66,6 +66,32 @@ def test_patience_shortens_the_deadline_of_a_transaction_only_if_another_waits(d
     db.begin()
     db.apply("rollback", ticket=db.begin())
     assert db.machine.due() == turn
+
+
+@pytest.mark.parametrize(
+    ("transition", "expected"),
+    [
+        ({"op": "commit", "ticket": 1}, True),
+        ({"op": "replace", "ticket": 1}, True),
+        ({"op": "install", "ticket": 1}, True),
+        ({"op": "execute"}, True),
+        ({"op": "execute", "ticket": 0}, True),
+        ({"op": "execute", "ticket": 2}, True),
+        ({"op": "begin", "single": True}, True),
+        ({"op": "execute", "ticket": 1}, False),
+        ({"op": "execute", "ticket": 3}, False),
+        ({"op": "execute", "begin": True}, False),
+        ({"op": "begin"}, False),
+        ({"op": "renew", "tickets": [1]}, False),
+        ({"op": "rollback", "ticket": 1}, False),
+        ({"op": "stage", "ticket": 1}, False),
+    ],
+)
+def test_may_commit_lets_a_read_overtake_only_transitions_that_cannot_commit(transition, expected):
+    turns = Turns()
+    turns.add(1, Ticket(LEASE_US, single=False, patience=0), now=0)
+    turns.add(2, Ticket(LEASE_US, single=True, patience=0), now=0)
+    assert turns.may_commit(transition) is expected
 
 
 # -- queries within a transaction --------------------------------------------------------------------------------------
