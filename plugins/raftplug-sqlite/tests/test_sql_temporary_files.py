@@ -94,6 +94,13 @@ def test_a_query_spills_to_the_temporary_directory(newest, spills, tmp_path, mon
     assert directories_of(spills) == {tmp_path.resolve()}
 
 
+def test_a_query_that_follows_a_write_spills_to_the_data_directory(newest, spills, tmp_path, monkeypatch):
+    monkeypatch.setenv("TMPDIR", str(tmp_path))
+    newest("insert into t values(2)", ticket=(ticket := newest.begin()))
+    assert newest.query(SORT, ticket=ticket, steps=10**8)["rows"] == [[3000]]
+    assert directories_of(spills) == {newest.directory.resolve()}
+
+
 def test_startup_removes_a_temporary_file_that_a_crash_left_before_it_was_unlinked(newest, spills, tmp_path):
     write_in_transaction(newest, SPILLING_WRITES["statement journal"])
     leftover = tmp_path / spills.pop().name.removesuffix(" (deleted)")
