@@ -1,6 +1,9 @@
 """A failed handshake names its cause, and never the password."""
 
 import contextlib
+import socket
+import ssl
+import threading
 
 import pytest
 import redis
@@ -11,6 +14,7 @@ from raftplug.transport.redis.objects import url_of
 from raftplug.transport.redis.routes import route
 from raftplug.transport.redis.url import parse
 from support import servers
+from support.certificates import write_certificates
 
 start_server = servers.start_server
 PASSWORD = "s3cret" * 40  # Longer than the part that Redis echoes in an error.
@@ -65,3 +69,33 @@ def test_a_tls_file_that_is_missing_or_malformed_is_named(option, tmp_path):
         malformed = failure(url)
     assert f"{option} {path}" in missing and "No such file" in missing and may_pass(missing)
     assert f"{option} {path}" in malformed and not may_pass(malformed)
+
+
+def failure_with_client_certificate(directory, name, sends_alert):
+    """Connect to a TLS server that verifies the certificate, or to one that just closes the connection."""
+    ca, files = write_certificates(directory)
+    context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cafile=ca)
+    context.verify_mode = ssl.CERT_REQUIRED
+    context.load_cert_chain(files["CA without keyUsage"])
+    context.maximum_version = ssl.TLSVersion.TLSv1_2  # The client then reads the alert before it writes a command.
+
+    def serve():
+        with listener.accept()[0] as connection, contextlib.suppress(ssl.SSLError):
+            if sends_alert:
+                context.wrap_socket(connection, server_side=True)
+
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        threading.Thread(target=serve, daemon=True).start()
+        options = f"ssl_cert_reqs=none&socket_connect_timeout=30&ssl_certfile={files[name]}"
+        return failure(f"rediss://127.0.0.1:{listener.getsockname()[1]}?{options}")
+
+
+def test_expired_client_certificate_is_named_if_the_server_refuses_it(tmp_path):
+    text = failure_with_client_certificate(tmp_path, "expired", sends_alert=True)
+    assert "refuses the TLS client certificate" in text and "expired" in text and not may_pass(text)
+
+
+@pytest.mark.parametrize("name", ["expired", "another CA"])
+def test_closed_connection_names_the_client_certificate_only_if_it_has_expired(tmp_path, name):
+    text = failure_with_client_certificate(tmp_path, name, sends_alert=False)
+    assert ("expired" in text) == (name == "expired") and may_pass(text)

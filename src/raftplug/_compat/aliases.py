@@ -37,6 +37,7 @@ _FOLDERS: Final = {
     ("cli", ""): "file_limit=system",
     ("cli", "client"): "config_paths",
     ("client", "_compat"): "deprecated_loop",
+    ("kit.listener", "_util"): "expiry",
     ("node", "node"): "gathering=request_batcher",
     ("node", "node.monitoring"): "events health measurements overview",
     ("node", "node.peers"): "balance campaigns lateness peers probes rest succession",

@@ -12,10 +12,10 @@ from pathlib import Path
 import pytest
 
 from raftplug import Node, Settings
+from raftplug._util.expiry import expiries
 from raftplug.client.backup import Archive
 from raftplug.client.status import merge_status
 from raftplug.kit.listener import reload_all
-from raftplug.kit.listener.expiry import expiries
 from raftplug.problems import CODES, Problem, fitted, problems_in
 from support.deployment import IDS, Deployment, Ledger
 from support.ports import free_ports

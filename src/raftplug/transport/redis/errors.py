@@ -11,10 +11,13 @@ import errno
 import re
 import socket
 import ssl
+import time
 from typing import Any, Final
 
 import hiredis
 import redis
+
+from raftplug._util.expiry import expiries
 
 CONNECT_S: Final = 1.0
 """The connect timeout in seconds, unless the URL allows a longer one."""
@@ -32,11 +35,24 @@ OTHER_MACHINE: Final = (
 )
 _TLS: Final = "TLS failed: does the server speak TLS on that port? (rediss:// does, redis:// does not)"
 _CLOSED: Final = "the connection was closed: is it a Redis, and is redis:// or rediss:// (TLS) right?"
+_CLOSED_AND_EXPIRED: Final = "the connection was closed, and the TLS client certificate in ssl_certfile has expired"
+_CLOSES: Final = (ssl.SSLEOFError, ssl.SSLZeroReturnError, ConnectionResetError, BrokenPipeError)
 _NO_DATABASE: Final = "the server has no database of that number: correct the URL"
 _SENTINEL_AUTH: Final = "its password is missing or wrong: give the URL options sentinel_password and sentinel_username"
 _CLIENT_CERTIFICATE: Final = (
     "the server requires a TLS client certificate that it trusts: give ssl_certfile, ssl_keyfile"
 )
+_REFUSED_CERTIFICATE: Final = "the server refuses the TLS client certificate in ssl_certfile: "
+# Explanations of the alerts with which a server refuses a client, keyed by a substring of OpenSSL's error.
+_TLS_ALERTS: Final = {
+    "CERTIFICATE_REQUIRED": _CLIENT_CERTIFICATE,
+    "UNKNOWN_CA": _CLIENT_CERTIFICATE,
+    "ALERT_CERTIFICATE_EXPIRED": _REFUSED_CERTIFICATE + "it has expired, or its CA's certificate has; renew it",
+    "ALERT_CERTIFICATE_REVOKED": _REFUSED_CERTIFICATE + "it has been revoked",
+    "ALERT_BAD_CERTIFICATE": _REFUSED_CERTIFICATE + "it is invalid, or not valid yet; check its dates and the clocks",
+    "ALERT_UNSUPPORTED_CERTIFICATE": _REFUSED_CERTIFICATE + "check that its extendedKeyUsage includes clientAuth",
+    "ALERT_CERTIFICATE_UNKNOWN": _REFUSED_CERTIFICATE + "see the server's log",
+}
 _NOT_TRUSTED: Final = "its TLS certificate is not trusted: "
 _HOW_TO_TRUST: Final = "; give its CA's file as ssl_ca_certs, or skip the verification with ssl_cert_reqs=none"
 _UNKNOWN_ISSUER: Final = (2, 18, 19, 20, 21)  # OpenSSL's codes for a chain that is self-signed or incomplete.
@@ -82,6 +98,7 @@ _LASTING: Final = (
     _NO_DATABASE,
     _SENTINEL_AUTH,
     _CLIENT_CERTIFICATE,
+    _REFUSED_CERTIFICATE,
     OTHER_MACHINE.partition("{host}")[2],
     _TLS,
     _NOT_TRUSTED,
@@ -122,7 +139,7 @@ def os_text(error: OSError) -> str:
     if isinstance(error, ssl.SSLEOFError | ssl.SSLZeroReturnError):
         return _CLOSED  # A proxy also closes the connection if its server is not up yet.
     if isinstance(error, ssl.SSLError):
-        return _CLIENT_CERTIFICATE if "CERTIFICATE_REQUIRED" in str(error) or "UNKNOWN_CA" in str(error) else _TLS
+        return next((meaning for alert, meaning in _TLS_ALERTS.items() if alert in str(error)), _TLS)
     if isinstance(error, socket.gaierror):
         return "cannot resolve the host name: check it in the URL"
     if isinstance(error, ConnectionResetError | BrokenPipeError):
@@ -134,14 +151,18 @@ def os_text(error: OSError) -> str:
     return error.strerror or type(error).__name__
 
 
-def connect_text(error: BaseException, has_password: bool) -> str:
+def connect_text(error: BaseException, has_password: bool, certificate: str | None = None) -> str:
     """Return a message that explains why connecting, or the first command, failed.
 
     Args:
         error: the exception raised by redis-py, hiredis or a socket.
         has_password: whether the URL contains a password.
+        certificate: the file of the TLS client certificate, if there is one.
     """
     socket_error = _socket_error_behind(error)
+    # A server that refuses a certificate sends an alert, and closes the connection.  The close is often noticed first.
+    if isinstance(socket_error, _CLOSES) and certificate and _has_expired(certificate):
+        return _CLOSED_AND_EXPIRED
     if isinstance(socket_error, ConnectionResetError | BrokenPipeError):  # A TLS port does this to plain text.
         return f"{os_text(socket_error)}: if that port uses TLS, the URL must begin with rediss://"
     if socket_error is not None:
@@ -164,6 +185,10 @@ def connect_text(error: BaseException, has_password: bool) -> str:
     if isinstance(error, redis.ResponseError):
         return _SERVER_SAYS + text
     return _CLOSED if isinstance(error, redis.RedisError) else f"cannot connect ({type(error).__name__})"
+
+
+def _has_expired(certificate: str) -> bool:
+    return any(each.expires < time.time() for each in expiries(certificate, ""))
 
 
 def _socket_error_behind(error: BaseException) -> OSError | None:

@@ -436,7 +436,7 @@ def _open(connection_class: Any, options: dict[str, Any]) -> Any:
         is_connected_to_itself = is_tcp and sock.getsockname() == sock.getpeername()
     except Exception as error:  # A credential provider may raise anything.
         connection.disconnect()
-        raise Lost(connect_text(error, _has_password(options))) from None
+        raise Lost(connect_text(error, _has_password(options), options.get("ssl_certfile"))) from None
     if is_connected_to_itself:
         # No server is listening.  The kernel picked the server's port as the local port, so the socket connected
         # to itself.
