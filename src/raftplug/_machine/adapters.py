@@ -70,6 +70,11 @@ def _named(base: type, name: str) -> type:
     return type(name, (base,), {})
 
 
+def is_adapter(machine: Any) -> bool:
+    """Return whether `machine` is an `Adapter`, without reading its attribute `__class__`, which could raise."""
+    return issubclass(type(machine), Adapter)
+
+
 def driven(machine: Any) -> Any:
     """Return the object that raftplug should call: the adapter of `machine`, or `machine` itself if it needs none."""
     hook = getattr(type(machine), HOOK, None)
@@ -79,16 +84,16 @@ def driven(machine: Any) -> Any:
 def attached(machine: Any) -> Any:
     """Like `driven`, but also tell the adapter, if there is one, that a replica is about to use it."""
     found = driven(machine)
-    if issubclass(type(found), Adapter):
+    if is_adapter(found):
         found.attach()
     return found
 
 
 def view_of(machine: Any) -> Any:
     """Return the object to pass to a read function, given a state machine or an adapter."""
-    return machine.view() if issubclass(type(machine), Adapter) else machine
+    return machine.view() if is_adapter(machine) else machine
 
 
 def subject_of(machine: Any) -> Any:
     """Return the user's object, given a state machine or an adapter.  This is the inverse of `driven`."""
-    return machine.subject if issubclass(type(machine), Adapter) else machine
+    return machine.subject if is_adapter(machine) else machine
