@@ -9,7 +9,7 @@ from itertools import islice
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
-from raftplug._util.foreign import described, short
+from raftplug._util.foreign import described, short_or_type
 from raftplug.errors import InvalidArgument
 
 __all__ = ["Gauge", "read_gauges"]
@@ -64,10 +64,10 @@ def read_gauges(machine: Any) -> tuple[list[Gauge], str | None]:
 
 def _checked(given: object) -> Gauge:
     if not isinstance(given, Gauge):
-        raise InvalidArgument(f"expected a raftplug.Gauge, not {short(given)}")
+        raise InvalidArgument(f"expected a raftplug.Gauge, not {short_or_type(given)}")
     name = _name(given.name)
     if not isinstance(given.value, int | float) or not math.isfinite(given.value):
-        raise InvalidArgument(f"gauge {name} needs a finite number, not {short(given.value)}")
+        raise InvalidArgument(f"gauge {name} needs a finite number, not {short_or_type(given.value)}")
     labels = given.labels
     if not isinstance(labels, Mapping) or len(labels) > _MAX_LABELS or any(each in labels for each in _RESERVED):
         raise InvalidArgument(
@@ -78,11 +78,11 @@ def _checked(given: object) -> Gauge:
 
 def _name(given: object) -> str:
     if not isinstance(given, str) or not _NAME.fullmatch(given):
-        raise InvalidArgument(f"invalid name {short(given)}: it must match {_NAME.pattern}")
+        raise InvalidArgument(f"invalid name {short_or_type(given)}: it must match {_NAME.pattern}")
     return _text(given)
 
 
 def _text(given: object) -> str:
     if not isinstance(given, str) or len(given) > _MAX_CHARACTERS:
-        raise InvalidArgument(f"expected a string of at most {_MAX_CHARACTERS} characters, not {short(given)}")
+        raise InvalidArgument(f"expected a string of at most {_MAX_CHARACTERS} characters, not {short_or_type(given)}")
     return str.encode(given, errors="backslashreplace").decode()

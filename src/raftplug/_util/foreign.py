@@ -11,10 +11,11 @@ import _signal  # type: ignore[import-not-found]  # `signal.getsignal` is slow.
 import logging
 import threading
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from opcode import opmap
 from typing import Any, Final
 
+from raftplug._util.reprs import has_excessive_repr, has_excessive_str
 from raftplug.errors import RaftplugError
 
 MOST: Final = 1_000
@@ -24,8 +25,11 @@ SECRET: Final = "~secret"
 _NAME_CHARACTERS: Final = 100
 _SHORT_CHARACTERS: Final = 60
 _NOTES: Final = 10
+_MAX_CHAINED: Final = 1_000
 _TRACE_CHARACTERS: Final = 20_000
 _traceback_of: Final = BaseException.__dict__["__traceback__"].__get__  # A subclass can override it.
+_cause_of: Final = BaseException.__dict__["__cause__"].__get__
+_context_of: Final = BaseException.__dict__["__context__"].__get__
 _name_of: Final = type.__dict__["__name__"].__get__  # A metaclass can override it.
 
 
@@ -69,6 +73,15 @@ def _never(error: BaseException) -> bool:
     return False
 
 
+def _holds(predicate: Callable[[Any], bool], value: object) -> bool:
+    """Return `predicate(value)`, or False if the foreign value makes it raise."""
+    try:
+        return predicate(value)
+    except BaseException as raised:
+        _pass_signal(raised)
+        return False
+
+
 def type_name(value: object) -> str:
     """Return the name of the class of `value`, safely and with a bounded length."""
     return short_name(type(value))
@@ -97,13 +110,23 @@ def text_of(error: BaseException, most: int = MOST, *, passes: Callable[[BaseExc
         return f"its text cannot be made: __str__ raised {type_name(raised)}"
 
 
+def message_of(error: BaseException, most: int = MOST, *, passes: Callable[[BaseException], bool] = _never) -> str:
+    """Like `text_of`, but return a placeholder if the exception holds an object graph that is too large to format.
+
+    Use `text_of` for a text that becomes part of the replicated state, which must be the same in every release.
+    """
+    if _holds(has_excessive_str, error):
+        return "its text cannot be made: it would show too many linked objects"
+    return text_of(error, most, passes=passes)
+
+
 def described(error: BaseException, *, keep_lists: bool = False) -> str:
     """Describe an exception in one line: its class name, message and notes.  raftplug's errors omit the class name.
 
     With `keep_lists`, a message that has indented lines keeps its line breaks.
     """
     is_ours = is_a(error, RaftplugError)
-    text = text_of(error, _TRACE_CHARACTERS if is_ours else MOST).strip()
+    text = message_of(error, _TRACE_CHARACTERS if is_ours else MOST).strip()
     if not (keep_lists and "\n  " in text):
         text = " ".join(text.split())
     if not (is_ours and text):
@@ -132,10 +155,43 @@ def short(value: object, most: int = _SHORT_CHARACTERS) -> str:
     return text if len(text) <= most else text[: most - 1] + "…"
 
 
+def short_or_type(value: object) -> str:
+    """Like `short`, but name only the class of an object graph that is too large to format.
+
+    Use `short` for a text that a state machine can catch and store, which must be the same in every release.
+    """
+    return f"<{type_name(value)}>" if _holds(has_excessive_repr, value) else short(value)
+
+
+def can_trace(error: BaseException) -> bool:
+    """Return whether `traceback` can format an exception and those chained to it in a reasonable time."""
+    return not any(_holds(has_excessive_str, each) for each in chain_of(error))
+
+
+def chain_of(raised: BaseException, outside: BaseException | None = None) -> Iterator[BaseException]:
+    """Yield an exception and, recursively, its causes, contexts and exception group members.  Skip `outside`."""
+    pending: list[BaseException | None] = [raised]
+    seen: set[int] = set()
+    while pending and len(seen) < _MAX_CHAINED:
+        error = pending.pop()
+        if error is None or error is outside or id(error) in seen:
+            continue
+        seen.add(id(error))
+        yield error
+        pending += [_cause_of(error), _context_of(error)]
+        if is_a(error, BaseExceptionGroup):
+            pending += BaseExceptionGroup.exceptions.__get__(error)
+
+
 def trace_of(error: BaseException, most: int = _TRACE_CHARACTERS) -> str:
     """Format an exception's traceback as `logging` would, keeping only the last `most` characters."""
     try:
-        return _bounded("".join(traceback.format_exception(error)).rstrip()[-most:], most)
+        if can_trace(error):
+            lines = traceback.format_exception(error)
+        else:
+            frames = traceback.format_tb(_traceback_of(error))
+            lines = ["Traceback (most recent call last):\n", *frames, described(error)]
+        return _bounded("".join(lines).rstrip()[-most:], most)
     except BaseException:
         return described(error)
 
@@ -144,7 +200,8 @@ def log_raised(logger: logging.Logger, error: BaseException, text: str, *argumen
     """Log an exception from foreign code at level ERROR, with `exc_info` and a safely formatted traceback."""
     if logger.isEnabledFor(logging.ERROR):
         where = logger.findCaller(stacklevel=2)[:3]
-        info = (type(error), error, _traceback_of(error))
+        # Some handlers, such as those of error trackers, format the exception themselves.
+        info = (type(error), error, _traceback_of(error)) if can_trace(error) else None
         record = logger.makeRecord(logger.name, logging.ERROR, *where[:2], text, arguments, info, where[2])
         record.exc_text = trace_of(error)  # Formatters use this instead of formatting the traceback again.
         logger.handle(record)

@@ -425,10 +425,9 @@ class _OneLine(logging.Formatter):
 
     def _text(self, record: logging.LogRecord) -> str:
         text = output.with_options(record.getMessage().removeprefix(f"{self._id}: "))
-        if not record.exc_info:
-            return text
         # For exceptions from user or plugin code, `exc_text` holds a safely formatted text; see `foreign.log_raised`.
-        return f"{text}: {record.exc_text or self.formatException(record.exc_info)}"
+        trace = record.exc_text or (record.exc_info and self.formatException(record.exc_info))
+        return f"{text}: {trace}" if trace else text
 
 
 class _JsonLine(_OneLine):

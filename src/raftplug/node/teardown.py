@@ -25,7 +25,7 @@ from raftplug._base.constants import HIGHEST
 from raftplug._base.ids import listed
 from raftplug._base.operations import CloseSession
 from raftplug._util import threads
-from raftplug._util.foreign import described, notes_of, text_of, type_name
+from raftplug._util.foreign import can_trace, described, message_of, notes_of, type_name
 from raftplug._util.threads import Worker
 from raftplug.core import Future
 from raftplug.errors import InvariantViolated, RaftplugError
@@ -201,10 +201,10 @@ class Teardown:
         runtime = self._runtime
         self._on_failure(error)
         runtime.has_failed = True
-        text = " ".join([text_of(error), *notes_of(error)])
+        text = " ".join([message_of(error), *notes_of(error)])
         # An expected error's message says what to do.  Only a bug needs a traceback.
         is_bug = issubclass(type(error), InvariantViolated) or not issubclass(type(error), RaftplugError)
-        trace = (type(error), error, error.__traceback__) if is_bug else None
+        trace = (type(error), error, error.__traceback__) if is_bug and can_trace(error) else None
         marker = {"is_node_failure": True}  # `raftplug node` drops this record, and logs the error itself.
         _logger.critical("node %s stops: %s: %s", runtime.id, type_name(error), text, exc_info=trace, extra=marker)
         runtime.events.publish("raftplug_stopped", node=runtime.id, error=f"{type_name(error)}: {text}")

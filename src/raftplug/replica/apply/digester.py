@@ -15,7 +15,7 @@ from zlib import crc32
 import msgpack
 
 from raftplug._base.ids import Name
-from raftplug._util.foreign import text_of, type_name
+from raftplug._util.foreign import message_of, type_name
 from raftplug.core import _cy as cython
 
 if not cython.compiled:
@@ -80,7 +80,7 @@ class Digester:
             if self._results.is_exhausted(raised):
                 raise  # This process is out of memory or disk space; the state machine is not at fault.
             self.interval = 0
-            self.problem = f"the state machine has no digest: {type_name(raised)}: {text_of(raised)}"
+            self.problem = f"the state machine has no digest: {type_name(raised)}: {message_of(raised)}"
             _logger.error("group %s: %s", self._group, self.problem)
             return None
         return digest

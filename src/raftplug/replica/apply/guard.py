@@ -14,7 +14,7 @@ from typing import Any, Final, NoReturn
 
 from raftplug._base.constants import NEVER
 from raftplug._base.ids import Name
-from raftplug._util.foreign import described, is_interrupt, short, type_name
+from raftplug._util.foreign import described, is_interrupt, short_or_type, type_name
 from raftplug.errors import MachineFailed, RaftplugError
 
 SNAPSHOT_ADVICE: Final = (
@@ -47,7 +47,7 @@ class MachineGuard:
                     return NEVER if due == math.inf else 0
                 return int(math.ceil(due))  # noqa: RUF046  # Some libraries return their own integer type.
         raise self.error(
-            f"due of {type_name(self._machine)} returned {short(due)}: it must return microseconds or None"
+            f"due of {type_name(self._machine)} returned {short_or_type(due)}: it must return microseconds or None"
         )
 
     @contextmanager

@@ -19,7 +19,7 @@ from raftplug import codec
 from raftplug._base.constants import HIGHEST
 from raftplug._base.ids import Name
 from raftplug._machine.state_machine import Abilities, Snapshot
-from raftplug._util.foreign import short, type_name
+from raftplug._util.foreign import short_or_type, type_name
 from raftplug.errors import MachineFailed, MalformedMessage, RaftplugError, WrongDirectory
 from raftplug.replica.apply.guard import SNAPSHOT_ADVICE, MachineGuard
 from raftplug.storage.interface import CHECKED, PLAIN, STREAM
@@ -129,7 +129,8 @@ class MachineSnapshots:
             is_index = type(index) is int and 0 < index <= HIGHEST
             is_term = type(term) is int and 0 <= term <= HIGHEST
             if not (is_index and is_term):
-                raise ValueError(f"index {short(index)} and term {short(term)} do not identify a snapshot")
+                found = f"index {short_or_type(index)} and term {short_or_type(term)}"
+                raise ValueError(f"{found} do not identify a snapshot")
             data = codec.encode(own.data, codec.SNAPSHOT_DEPTH)
         with self.guard.calling("set_snapshot"):
             self._machine.set_snapshot(own)
@@ -149,7 +150,7 @@ class MachineSnapshots:
         with self.guard.calling("applied_index"):
             found = self._machine.applied_index()
         if type(found) is not int or found < 0:
-            raise self.guard.error(f"applied_index of {name} returned {short(found)}, which is not an index")
+            raise self.guard.error(f"applied_index of {name} returned {short_or_type(found)}, which is not an index")
         if found > last:
             raise WrongDirectory(
                 f"group {self._group}: {name} has applied entry {found} already, and the log here ends at {last}: the "

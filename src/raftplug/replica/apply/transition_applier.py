@@ -15,7 +15,7 @@ from typing import Any, Final
 from raftplug._base.constants import FAILED, OK, SESSION_TRANSITION, UNDER_WAY, UNKNOWN
 from raftplug._machine.apply_context import ApplyContext
 from raftplug._machine.state_machine import Abilities
-from raftplug._util.foreign import text_of, type_name
+from raftplug._util.foreign import message_of, type_name
 from raftplug.core import _cy as cython
 from raftplug.errors import MalformedMessage, TransitionFailed
 
@@ -319,7 +319,7 @@ class TransitionApplier:
             if self._results.stops(raised, self._outside):
                 raise
             raise self._guard.error(
-                f"{method} of {type_name(machine)} raised {type_name(raised)}: {text_of(raised)}; how "
+                f"{method} of {type_name(machine)} raised {type_name(raised)}: {message_of(raised)}; how "
                 "much of the batch was applied is unknown: it must return a transition's exception as its result"
             ) from raised
         if type(results) is not list or len(results) != len(transitions):
