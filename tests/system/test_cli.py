@@ -135,7 +135,7 @@ def test_node_logs_its_core_and_the_current_leader(three: Cluster) -> None:
     for name in set(PEERS) - {leader}:
         three.nodes[name].wait_for_line(rf"^{name}: follows {leader} in term \d+$")
     ready = three.nodes[leader].wait_for_line("node of group")
-    assert re.fullmatch(rf"{leader}: node of group g, (cython|python) core, .+", ready)
+    assert re.fullmatch(rf"{leader}: node of group g, (cython|python) core, .+; started", ready)
 
 
 @pytest.mark.slow

@@ -309,7 +309,7 @@ def _run_node(
         following = "no leader yet" if leader is None else "leading" if leader == id else f"following {leader}"
         carried = f"group {node.group}" if len(machines) == 1 else f"{len(machines)} groups"
         # Scripts and `testing.processes` wait for this line.
-        _logger.info("node of %s, %s core, %s", carried, chosen.name, following)
+        _logger.info("node of %s, %s core, %s; started", carried, chosen.name, following)
         threads.start("raftplug-ended", control.watch, node)
         control.notifier.ready()
         # Wait with a timeout: if a signal arrives just before the wait, Python runs its handler only after the wait.
