@@ -230,8 +230,8 @@ CODES: Final = {
         "If this persists, check that the state machine's `tick` advances the deadline that `due` returns.",
     ),
     "apply_stuck": _Code(
-        "The state machine has been applying one log entry for eight election timeouts without returning.",
-        "If the entry hangs on every replica, fix the state machine's code, or stop the nodes and use `raftplug skip`.",
+        "The state machine has spent eight election timeouts on one log entry, or on a read that blocks other calls.",
+        "If the call does not end, fix the code at the line that the node's log names, and restart the nodes.",
     ),
     "entry_held": _Code(
         "The node applies no entries, because the next one is marked to be skipped and the group has not yet decided.",
@@ -239,8 +239,7 @@ CODES: Final = {
     ),
     "group_failed": _Code(
         "The group's state machine failed on this node, so this replica has stopped. The node's other groups continue.",
-        "Remove the cause and restart the node. If every replica stops at one entry, correct the state machine or use "
-        "`raftplug skip`.",
+        "Remove the cause and restart the node. If every replica stops at one entry, correct the state machine.",
     ),
     "state_damaged": _Code(
         "A file of this replica is corrupt. The node rebuilds it from memory, from its log or from another member.",

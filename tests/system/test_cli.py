@@ -200,8 +200,9 @@ def test_node_stopped_by_a_state_machine_error_prints_the_cause_in_one_line(
     index = next(each["index"] for each in log if each["kind"] == "transition")  # A client may repeat its requests.
     assert [line for line in lines if "no such device" in line] == [
         "Error: the node stopped: OSError: [Errno 19] no such device (group g: Broken raised it here, and perhaps not "
-        "on the other replicas, so this one stops: start this node again once the cause is gone) (it stopped at "
-        f"entry {index} of group g; if it stops every replica, `raftplug skip` gets past it)"
+        "on the other replicas, so this one stops: start this node again once the cause is gone) "
+        f"(at {plugin / 'broken_machine.py'}:4) "
+        f"(it stopped at entry {index} of group g; if it stops every replica, `raftplug skip` gets past it)"
     ], lines
     assert "Traceback" not in node.stderr()
 

@@ -89,6 +89,17 @@ class Site:
             mended.set()
 
     @contextmanager
+    def hung_reads(self):
+        mended, blocked = threading.Event(), []
+        try:
+            for node in self.cluster.nodes.values():
+                node.read_async(lambda _: blocked.append(1) or mended.wait(), consistency="stale", timeout=None)
+            wait_until(lambda: len(blocked) == len(self.ids), "all replicas are in the read")
+            yield
+        finally:
+            mended.set()
+
+    @contextmanager
     def told(self, fault, remedy):
         self.admin.execute_command(*fault.split())
         yield
@@ -183,6 +194,16 @@ def test_status_probes_and_alerts_match_write_availability_during_and_after_a_fa
         site.wait_for(is_writable, [url for url in site.urls() if url not in full])
         assert site.fires("RaftplugCannotWrite") != is_writable
         assert site.write() == is_writable
+    site.wait_for(True, site.urls())
+    assert site.write() and not site.fires("RaftplugCannotWrite")
+
+
+def test_read_that_hangs_on_all_nodes_fails_status_and_fires_an_alert(site):
+    with site.hung_reads():
+        assert not site.write()
+        wait_until(lambda: all('code="apply_stuck"' in "".join(scrape(url)) for url in site.urls()), "the problem")
+        assert not site.status()
+        wait_until(lambda: site.fires("RaftplugCannotWrite"), "the alert")  # The stuck leaders keep changing.
     site.wait_for(True, site.urls())
     assert site.write() and not site.fires("RaftplugCannotWrite")
 

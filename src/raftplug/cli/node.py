@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import faulthandler
 import logging
 import platform
 import queue
@@ -163,7 +164,8 @@ def command(
     """Run a node in the foreground.
 
     SIGTERM or SIGINT shuts the node down gracefully: it transfers leadership and saves a snapshot. SIGHUP reloads the
-    key file and the services' tokens and certificates. If Redis is unreachable, the node keeps retrying.
+    key file and the services' tokens and certificates. SIGABRT prints the stack of each thread, and kills the node. If
+    Redis is unreachable, the node keeps retrying.
 
     The log goes to stderr, one line per event: time (UTC), level, node ID and message.
 
@@ -185,6 +187,7 @@ def command(
           --group accounts=kv --group names=kv --data-dir n1 --bootstrap
     """
     system.require_posix()
+    _print_stacks_on_abort()
     machines = machines_of(groups, machine)
     del more["core"]  # The option's callback has already selected the core.
     more["renamed"] = renames_of(more["renamed"])
@@ -207,6 +210,12 @@ def command(
         if more["join"] and source("bootstrap") is ParameterSource.DEFAULT_MAP:
             more["bootstrap"] = False
         _run_node(id, control, machines, log=log, key=control.read_key(), machine_options=machine_options, **more)
+
+
+def _print_stacks_on_abort() -> None:
+    """Print all threads' stacks on SIGABRT or a crash.  This works even if a thread never releases the GIL."""
+    if sys.__stderr__ is not None:  # If standard error is closed, its descriptor may become that of a data file.
+        faulthandler.enable(sys.__stderr__)
 
 
 class _Control:

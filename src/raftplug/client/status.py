@@ -23,6 +23,7 @@ from raftplug.wire.obstacle import (
     acknowledging,
     failures_survived,
     judge,
+    remedied,
 )
 from raftplug.wire.overview import GroupRow
 
@@ -142,7 +143,7 @@ def merge_status(
     running = [id for id in voters if id not in missing | empty and "group_failed" not in codes.get(id, ())]
     are_voters_known = bool(voters) or not rows
     up = acknowledging(voters, missing, codes)
-    obstacle = judge(voters, leader_id, missing, codes) or _obstacle_at(leader)
+    obstacle = remedied(judge(voters, leader_id, missing, codes), problems_in(leader or {})) or _obstacle_at(leader)
     if rows and all(row.get("waiting") for row in rows.values()):
         obstacle = WAITING
     witnesses = members_in(reference, "witnesses") or [id for id, row in rows.items() if row.get("witness")]

@@ -52,6 +52,7 @@ from raftplug.node.assembly import Parts
 from raftplug.node.disk_speed import DiskSpeed
 from raftplug.node.group_commit import IDLE, WAITING_FOR_SPACE
 from raftplug.node.journal_repair import JournalRepair
+from raftplug.node.monitoring.hangs import Hangs
 from raftplug.node.monitoring.health import DISK_FULL, Health
 from raftplug.node.monitoring.outages import Outages
 from raftplug.node.monitoring.overview import Overview
@@ -247,6 +248,7 @@ class NodeLoop:
         self.health = Health(settings, parts.commit, executors.commit, wall_ms)
         self._key_reports = report_keys(keys)
         self._refused_keys = RefusedKeys(self.refusals, self.releases.send_note, self._election_us)
+        self._hangs = Hangs(settings, self.drivers)
         self.outages = Outages(self.id, settings, self.drivers, parts.peers.lost, self._is_pending)
         self.overview = Overview(
             drivers=self.drivers,
@@ -585,6 +587,7 @@ class NodeLoop:
             self._run_after_heartbeat()
         self.joining.tick(now, self._commit.state == IDLE)
         self.registry.tick(now, self._peers.heard, self._peers.lost, self._rest.is_resting())
+        self.diagnostics.run(self._hangs.tick, now)
         self.diagnostics.run(self.outages.tick, now, self._campaigns.leaderless)
         return True
 

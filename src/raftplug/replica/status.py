@@ -37,9 +37,8 @@ from raftplug.problems import Problem, coded, columns, fitted
 from raftplug.replica.agreement.divergences import Divergence
 from raftplug.replica.agreement.migration import FAILURE_REMEDY
 from raftplug.replica.apply.replay import entries_named
-from raftplug.replica.leader.stuck import TIMEOUTS
 from raftplug.storage.interface import StoredSnapshot
-from raftplug.wire.obstacle import NOT_ACKNOWLEDGING, WAITING, Codes, acknowledging, failures_survived, judge
+from raftplug.wire.obstacle import NOT_ACKNOWLEDGING, WAITING, Codes, acknowledging, failures_survived, judge, remedied
 
 if TYPE_CHECKING:
     from raftplug.replica.driver import Driver
@@ -51,6 +50,14 @@ _REPAIR_NEEDS_LEADER = (
     "The repair needs a leader, so start all nodes. If none is elected, no log is known to be complete: stop all "
     "nodes, run `raftplug members recover` on the one with the highest LAST, start it, and let the others "
     "join on empty directories. That loses the entries after its LAST. If every LAST is 0, restore a backup."
+)
+_STUCK_READ: Final = (
+    "If the read does not end, stop the program that sends it, since each call blocks another replica. Then restart "
+    "this node, and fix the code at the line that its log names."
+)
+_STUCK_WRITE: Final = (
+    "If the entry hangs on every replica, fix the code at the line that the node's log names, and restart the nodes. "
+    "Or stop the nodes, and use `raftplug skip`."
 )
 
 
@@ -181,13 +188,34 @@ def _apply_problems(driver: Driver) -> Iterator[Problem]:
     behind = driver.ticks.problem() if driver.ticks is not None else None
     if behind is not None:
         yield Problem("ticks_behind", behind)
-    busy_since = driver.job.since
-    running = driver.applier.running()
-    took_ms = 0 if busy_since is None else (driver.clock() - busy_since) // 1000
-    if running is not None and took_ms >= TIMEOUTS * driver.settings.election_timeout_ms:
-        yield Problem("apply_stuck", f"the state machine has been applying {entries_named(*running)} for {took_ms} ms")
+    yield from _hang_problems(driver)
     if (held := driver.skips.problem()) is not None:
         yield Problem("entry_held", held)
+
+
+def _hang_problems(driver: Driver) -> Iterator[Problem]:
+    """Yield a problem if the state machine is stuck in an entry, or in a read that harms more than its own caller."""
+    if not driver.job.is_overdue or driver.job.since is None:
+        return
+    took_ms = (driver.clock() - driver.job.since) // 1000
+    reads = driver.reads
+    if reads.running:
+        delays_others = len(reads.running) > 1 or reads.ready or reads.waiting or _has_unapplied_calls(driver)
+        has_lost_its_caller = not reads.running[0].is_open()
+        if delays_others or has_lost_its_caller:
+            text = f"a read has been running for {took_ms} ms, and blocks other calls"
+            yield Problem("apply_stuck", text, _STUCK_READ)
+    elif (running := driver.applier.running()) is not None:
+        text = f"the state machine has been applying {entries_named(*running)} for {took_ms} ms"
+        yield Problem("apply_stuck", text, _STUCK_WRITE if driver.replay.is_at_skippable_entry() else None)
+
+
+def _has_unapplied_calls(driver: Driver) -> bool:
+    """Return whether a caller or a timer waits for a committed entry.  Nobody waits for entries such as seals."""
+    raft = driver.raft
+    first = max(driver.applied, raft.log.base_index) + 1
+    kinds = TRANSITION, SESSION_TRANSITION, SESSION_OPEN, TICK
+    return any(0 < raft.log.find(kind, first) <= raft.commit for kind in kinds)
 
 
 def _agreement_problems(driver: Driver) -> Iterator[Problem]:
@@ -283,7 +311,7 @@ def assess(
     for id in overdue:
         codes.setdefault(id, set()).add(NOT_ACKNOWLEDGING)
 
-    obstacle = _obstacle(driver, missing, codes)
+    obstacle = remedied(_obstacle(driver, missing, codes), problems)
     up = acknowledging(members.voters, missing, codes)
     if raft.role != LEADER:
         return Assessment(obstacle, up, survives=None, unacknowledging=[])

@@ -7,7 +7,7 @@ repeat it.  The number of voters that are up, and the "survives" field, are deri
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from typing import Final
 
 from raftplug._base.ids import Id
@@ -46,6 +46,17 @@ def judge(voters: Collection[Id], leader: Id | None, missing: Collection[Id], co
         return Problem("no_leader", "no leader")
     stops = (code for code in _OF_LEADER if code in codes.get(leader, ()))
     return next((Problem(code, f"the leader has stopped ({leader}: {code})") for code in stops), None)
+
+
+def remedied(obstacle: Problem | None, problems: Iterable[Problem]) -> Problem | None:
+    """Give an obstacle that is a stuck or failed replica the remedy from that replica's `problems`.
+
+    That remedy depends on the call at which the replica is: for example, only a write can be skipped.
+    """
+    if obstacle is None or obstacle.code not in ("apply_stuck", "group_failed"):
+        return obstacle
+    remedy = next((each.remedy for each in problems if each.code == obstacle.code), None)
+    return Problem(obstacle.code, obstacle, remedy)
 
 
 def acknowledging(voters: Collection[Id], missing: Collection[Id], codes: Codes) -> set[Id]:

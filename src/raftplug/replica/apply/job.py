@@ -8,6 +8,7 @@ machine moves to a dedicated thread until it is fast again.  A job's result is a
 
 import logging
 from collections.abc import Callable
+from threading import get_ident
 from typing import Any
 
 from raftplug._base.ids import Name
@@ -44,12 +45,16 @@ class MachineJob:
     Attributes:
         pace: measures the jobs.
         since: when the current job began, in µs; None if no job is running.
+        thread: the id of the thread that executes the current job; None until that thread has begun.
+        is_overdue: whether the job's current read or entry is taking too long.  Set by the node's `Hangs`.
         wanted: a function that starts a job for another part of the replica.  Only `Execution` may call it, because a
             slow job hands the event loop to another thread, which is safe only at the end of a loop iteration.
         entries_us: the total duration of the jobs that have applied entries.  Updated by `Execution`.
     """
 
     since: int | None = cython.declare(object, visibility="readonly")
+    thread: int | None = cython.declare(object, visibility="readonly")
+    is_overdue: bool = cython.declare(cython.bint, visibility="public")
     entries_us: int = cython.declare(cython.longlong, visibility="public")
     wanted: Callable[[], None] | None = cython.declare(object, visibility="public")
     pace: Pace = cython.declare(Pace, visibility="readonly")
@@ -82,6 +87,8 @@ class MachineJob:
         self._name_entry = name_entry
         self.stop = stop
         self.since = None
+        self.thread = None
+        self.is_overdue = False
         self.wanted = None
         self.entries_us = 0
         self._group = context.group
@@ -117,6 +124,7 @@ class MachineJob:
     def _run(self) -> None:
         """Run and time the job.  Called in the executor's thread."""
         assert self._job is not None
+        self.thread = get_ident()
         self.pace.begin(self._asked_at)
         self._result = self._job()
         self.pace.end()
@@ -125,7 +133,8 @@ class MachineJob:
         """Handle the end of the job, in the event loop thread.  `error` is the exception that it raised, if any."""
         then = self._then
         result = self._result
-        self._job = self._then = self._result = self.since = None
+        self._job = self._then = self._result = self.since = self.thread = None
+        self.is_overdue = False
         # If the node has shut down meanwhile, its storage is closed, so drop the result.  A closed replica never has
         # `may_write`, and checking that flag first is cheaper.
         is_closed: cython.bint = not self._replica_status.may_write and self._replica_status.has(Status.CLOSED)

@@ -290,17 +290,26 @@ class Replay:
             self.record.save()
         return running
 
+    def is_at_skippable_entry(self) -> bool:
+        """Return whether `raftplug skip` accepts an entry that the state machine is applying, or has stopped at.
+
+        That command accepts only transitions that this replica has never executed, and so no timers.
+        """
+        first, last = self._applier.running() or (0, 0)
+        log = self._raft.log
+        unexecuted = range(max(first, self.record.last + 1, log.base_index + 1), last + 1)
+        return any(log.kind_at(index) in _TRANSITIONS for index in unexecuted)
+
     def name_entry(self, error: BaseException) -> None:
         """Record the entry on which the state machine raised, and add its index and recovery advice to `error`."""
         running = self.note_stop()
         if running is None:
             return
         first, last = running
-        log = self._raft.log
         text = f"it stopped at {entries_named(first, last)} of group {self._group}"
         if first < last:
             text += "; the next start applies them one at a time, and names the entry"
-        elif first > max(self.record.last, log.base_index) and log.kind_at(first) in _TRANSITIONS:
+        elif self.is_at_skippable_entry():
             text += "; if it stops every replica, `raftplug skip` gets past it"
         if type(error) is MachineFailed:
             error.args = (f"{error}; {text}",)
