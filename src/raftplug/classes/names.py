@@ -20,6 +20,7 @@ from typing import Any, Final, NamedTuple
 
 from raftplug._util.foreign import short
 from raftplug._util.signatures import closure_of
+from raftplug.classes.tracking.reprs import brief, has_huge_repr
 from raftplug.errors import InvalidArgument, InvalidTransition
 from raftplug.typed.sets import in_order
 from raftplug.typed.shapes import shape_of
@@ -89,7 +90,7 @@ class Factories:
             if _behavior(known) == _behavior(factory):
                 return name
         raise InvalidTransition(
-            f"a defaultdict of {short(factory)} cannot be stored: create one with an equal factory in __init__"
+            f"a defaultdict of {brief(factory)} cannot be stored: create one with an equal factory in __init__"
         )
 
     def named(self, name: str, may_be_rollback: bool) -> Any:
@@ -115,7 +116,8 @@ class Factories:
 
 
 def _code(factory: Any) -> Any:
-    return getattr(factory, "__code__", None) or repr(factory)
+    """Return a factory's code, or else its `repr`, or its class if it holds too many objects to be formatted."""
+    return getattr(factory, "__code__", None) or (type(factory) if has_huge_repr(factory) else repr(factory))
 
 
 def _behavior(value: Any, depth: int = 8) -> Any:

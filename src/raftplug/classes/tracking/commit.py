@@ -31,7 +31,7 @@ from zlib import crc32
 import msgpack
 
 from raftplug import codec, core
-from raftplug._util.foreign import short, type_name
+from raftplug._util.foreign import type_name
 from raftplug.classes.rules import LOCAL, Rules
 from raftplug.classes.tracking import nested
 from raftplug.classes.tracking.carried import CarriedValue
@@ -46,6 +46,7 @@ from raftplug.classes.tracking.containers import (
 )
 from raftplug.classes.tracking.current import GONE, MASK, Entry, Tracked
 from raftplug.classes.tracking.records import Record, new_record, retire
+from raftplug.classes.tracking.reprs import brief
 from raftplug.core import _cy as cython
 from raftplug.errors import InvalidTransition, UpgradePending
 from raftplug.typed.earlier_types import earlier_types
@@ -467,7 +468,7 @@ class Commit:
             option = None if kind is list or kind is dict else option_of(value)
             if kind is defaultdict and option is not None and not self._accepts(option):
                 raise InvalidTransition(
-                    f"a defaultdict of {short(option)} cannot be stored: use a class such as int or list, or create it "
+                    f"a defaultdict of {brief(option)} cannot be stored: use a class such as int or list, or create it "
                     "in __init__ as an attribute"
                 )
             made = TRACKED[kind].empty(self._with_origin(tag), option)
