@@ -22,6 +22,7 @@ from raftplug.classes.ambient import isolated_read, note_import
 from raftplug.classes.calls import MARK
 from raftplug.classes.decorators import as_method, refuse_cache
 from raftplug.classes.machine import ReplicatedMachine
+from raftplug.classes.pitfalls import assignments
 from raftplug.classes.scan import safety
 from raftplug.classes.scan.scan import UNCHECKED
 from raftplug.classes.tracking import nested
@@ -54,7 +55,9 @@ class _Meta(ABCMeta):
         if not any(isinstance(base, _Meta) for base in bases):
             return  # This is `Replicated` itself.
         if members.get("__slots__"):
-            raise InvalidArgument(f"{name} must not have __slots__: raftplug tracks its attributes in __dict__")
+            # With attrs, `slots=False` alone would lose assignments as soon as a field has a validator or a converter.
+            advice = f"; define it with slots=False, {assignments.ATTRS_ADVICE}" if "__attrs_attrs__" in members else ""
+            raise InvalidArgument(f"{name} must not have __slots__: raftplug tracks its attributes in __dict__{advice}")
         type.__setattr__(cls, HOOK, _adapter)
         definition.reserve(cls)
         note_import(cls)
@@ -232,6 +235,8 @@ class Replicated(Tracked, metaclass=_Meta):
             self.__dict__[name] = value
         elif hasattr(type(getattr(type(self), name, None)), "__set__"):  # A property, or another descriptor.
             object.__setattr__(self, name, value)
+            if name in self.__dict__:
+                assignments.warn_of_shadowed_descriptor(self.__class__, name)
         elif not scratch.is_unneeded_lock(name):
             self.__dict__[name] = value
 

@@ -36,6 +36,7 @@ from raftplug.classes.evolution.parameters import PARAMETERS, Parameters, own_pa
 from raftplug.classes.evolution.plain import instance_attributes
 from raftplug.classes.evolution.schemas import attributes_of
 from raftplug.classes.names import Factories, frozen_constants
+from raftplug.classes.pitfalls.factories import warn_of_counters
 from raftplug.classes.rules import Rules
 from raftplug.classes.snapshots import Loader, packed_header
 from raftplug.classes.timers import InitialTimers, Timers
@@ -97,7 +98,9 @@ class State(Atomic):
         self.class_defaults = ClassDefaults(self.types, self._constants_in_060, instance_attributes)
         self._constants = self._watcher(self.rules)
         self.timers = Timers(TrackedDict.empty(TIMERS_TAG))
+        self._watches_assignments = self.definition.needs_watching
         attributes, timers = self.initial()
+        warn_of_counters(type(subject), attributes)
         self.begin(attributes, self.definition.version, timers)
         self.effects = self.changes = 0  # No log entry caused the initial values, so reset these checksums.
 

@@ -18,6 +18,7 @@ from typing import Final
 from weakref import WeakKeyDictionary
 
 from raftplug._util.libraries import modules_in_own_packages
+from raftplug.classes.pitfalls.generators import warn_of_generators
 from raftplug.classes.scan.hazards import IN_INIT
 from raftplug.classes.scan.model_dicts import untracked_writes
 from raftplug.classes.scan.scan import Finding, Scan
@@ -78,6 +79,7 @@ def require_safe(kind: type, scan: Scan, declared: Iterable[type] = ()) -> None:
     if new:
         _warned.setdefault(kind, set()).update(new)
         _logger.warning("%s can give replicas different states:%s", kind.__name__, _listed(new))
+    warn_of_generators(kind, thorough.functions)
 
 
 def _listed(findings: list[Finding]) -> str:
