@@ -13,7 +13,9 @@ from raftplug._util.foreign import described
 from raftplug.core import Future
 from raftplug.errors import InvalidArgument, MachineFailed, TransitionFailed
 from raftplug.node.registry.registry import Declared
+from raftplug.node.shutdown import Shutdown
 from raftplug.replica.skips import mark
+from raftplug.storage.outcome_file import OutcomeFile
 from raftplug.storage.records import RecordStorage
 from support.world import GROUP, IDS, Counter, World
 
@@ -277,3 +279,120 @@ def test_status_names_the_entry_on_which_the_machine_is_stuck(core: Any) -> None
     with pytest.raises(MachineFailed):
         world.run(100)
     assert any(f"applying entry {world.raft(leader).log.last_index} " in text for text in seen)
+
+
+class Relenting(Counter):
+    """Like `FragileCounter`, until a test sets `is_robust`.  It has no digest, so a seal tolerates other results."""
+
+    is_robust = False
+
+    def apply_transition(self, transition: Any) -> int:
+        if transition.get("tag") == "bad" and not self.is_robust:
+            raise MemoryError
+        return super().apply_transition(transition)
+
+
+class Persistent(Relenting):
+    """It has `applied_index`.  `Forgetful` lets its state survive a restart."""
+
+    index = 0
+
+    def applied_index(self) -> int:
+        return self.index
+
+    def set_applied_index(self, index: int) -> None:
+        self.index = index
+
+
+class Forgetful(Mortal):
+    """A world in which a follower loses its skip mark, and executes the marked entry while it is cut off."""
+
+    def boot(self, id: str, **options: Any) -> None:
+        if self.machine is Persistent and id in self.machines:
+            options["machines"] = {GROUP: self.machines[id]}
+        super().boot(id, **options)
+        self.machines[id] = options.get("machines", {GROUP: self.machines[id]})[GROUP]
+
+    def execute_skipped_entry(self) -> str:
+        """Return the follower once it has executed the entry.  The others then decide to skip the entry."""
+        index = self.poison(BAD)
+        for id in IDS:
+            self.skip(id, index)
+        for id in IDS[:2]:
+            self.restart(id)
+        follower = "n1" if self.elect() == "n2" else "n2"
+        self.until(lambda: "waits for n3 to" in str(self.driver(self.elect()).status()["problems"]))
+        self.cut.add(follower)
+        self.rows[follower].outcome_file = OutcomeFile()
+        self.restart(follower)
+        self.machines[follower].is_robust = True
+        self.raft(follower).resume(index)
+        self.until(lambda: self.machines[follower].value == 1_001)
+        self.restart("n3")
+        self.until(lambda: self.driver("n3").applied > index)
+        self.errors.clear()
+        return follower
+
+    def stop(self, id: str) -> None:
+        shutdown = Shutdown(self.nodes[id])
+        self.until(shutdown.step, 60_000)
+        self.nodes.pop(id).close()
+
+
+@pytest.mark.slow_cases
+@pytest.mark.parametrize("machine", [Relenting, Persistent])
+@pytest.mark.parametrize("is_graceful", [True, False])
+@pytest.mark.parametrize("is_sealed", [False, True])
+def test_follower_that_lost_its_mark_and_saved_the_skipped_write_copies_the_state_before_any_read(
+    core: Any, machine: Any, is_graceful: bool, is_sealed: bool
+) -> None:
+    """With `is_sealed`, the follower receives the decision together with a later seal."""
+    world = Forgetful(core, machine)
+    follower = world.execute_skipped_entry()
+    if is_graceful:
+        world.stop(follower)
+    else:
+        del world.nodes[follower]
+    if is_sealed:
+        world.result(world.propose(world.elect(), {"add": 0}))
+        world.run(3_000)
+    world.cut.clear()
+    world.restart(follower)
+    assert world.result(world.read(follower, 15_000)) == 1
+    world.result(world.propose(world.elect(), {"add": 1}))
+    assert world.values() == [2, 2, 2]
+    assert not world.errors
+
+
+@pytest.mark.slow_cases
+@pytest.mark.parametrize("machine", [Persistent, Relenting])
+def test_running_follower_that_executed_a_skipped_write_drops_it_even_if_it_restarts_before_the_copy(
+    core: Any, machine: Any
+) -> None:
+    world = Forgetful(core, machine)
+    follower = world.execute_skipped_entry()
+    verifier = world.driver(follower).agreement.verifier
+    world.cut.clear()
+    world.until(lambda: verifier.divergence)
+    world.run(1)
+    world.restart(follower)
+    world.machines[follower].is_robust = True
+    assert world.result(world.read(follower, 15_000)) == 1
+
+
+@pytest.mark.slow_cases
+@pytest.mark.parametrize("machine", [Persistent, Relenting])
+@pytest.mark.parametrize("loses_record", [True, False])
+def test_replicas_that_skipped_an_entry_do_not_diverge_if_all_restart_before_its_seal(
+    core: Any, machine: Any, loses_record: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    world = Forgetful(core, machine)
+    index = world.poison(BAD)
+    world.skip_everywhere(index)
+    world.until(lambda: all(world.driver(id).applied > index for id in IDS))
+    for id in IDS:
+        if loses_record:
+            world.rows[id].outcome_file = OutcomeFile()
+        world.restart(id)
+    assert world.values() == [1, 1, 1]
+    assert "which the others skipped" not in caplog.text

@@ -5,6 +5,8 @@ from mutants.mutant import Mutant
 _REPLAY = "tests/replica/apply/test_replay.py::test_"
 _SKIPS = "tests/replica/test_skips.py::test_"
 DIFFERS = (_REPLAY + "replay_with_different_outcomes_stops_the_replica_before_any_read_or_snapshot",)
+LOST_MARK = (_SKIPS + "follower_that_lost_its_mark_and_saved_the_skipped_write_copies_the_state_before_any_read",)
+RESTARTS = (_SKIPS + "replicas_that_skipped_an_entry_do_not_diverge_if_all_restart_before_its_seal",)
 
 MUTANTS = (
     Mutant(
@@ -54,5 +56,29 @@ MUTANTS = (
         "< index <= applier.applied",
         "< index <= 0",
         tests=(_SKIPS + "member_replaying_the_whole_log_also_skips_a_skipped_entry_or_stops_if_it_executed_it",),
+    ),
+    Mutant(
+        "saved state keeps a skipped write",
+        "replica/agreement/verifier.py",
+        "Verifier._check_skips",
+        "verdict == SKIP",
+        "False",
+        tests=LOST_MARK,
+    ),
+    Mutant(
+        "state machine's files keep a skipped write",
+        "replica/agreement/verifier.py",
+        "Verifier._was_executed",
+        "self._skips.was_persisted_undecided(index)",
+        "False",
+        tests=LOST_MARK,
+    ),
+    Mutant(
+        "skipped entry in the state machine's files counts as executed",
+        "replica/skips.py",
+        "Skips.was_persisted_undecided",
+        "index not in self._known_at_startup",
+        "True",
+        tests=RESTARTS,
     ),
 )

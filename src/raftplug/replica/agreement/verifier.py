@@ -33,9 +33,10 @@ from raftplug.replica.agreement.entries import Act, Seal, Sums, are_unequal, sea
 from raftplug.replica.agreement.migration import Migration
 from raftplug.replica.agreement.retraction import is_explained
 from raftplug.replica.agreement.seals import NO_CODE, Seals
+from raftplug.replica.apply.checksums import SKIPPED
 from raftplug.replica.apply.replay import Replay, entries_named
 from raftplug.replica.environment import Context
-from raftplug.replica.skips import Skips
+from raftplug.replica.skips import SKIP, Skips, decisions_in
 from raftplug.replica.snapshots.compaction import Compaction
 
 if TYPE_CHECKING:
@@ -121,6 +122,7 @@ class Verifier:
         self._own_seal = 0  # The last index that this code has sealed and that this process has executed.
         self._waived = 0  # The index of the last WAIVE entry, which discards earlier seals, that has taken effect.
         self._varied_through = 0  # The last sealed index that was accepted although the results differed.
+        self._skips_checked = 0  # The state has been checked against the decisions to skip an entry up to this index.
         self._drains_to = 0  # At shutdown, execute up to this index even if the seal is not committed.
         # The index and term of each entry that revokes a grant and was in the log at startup: see `has_grant`.
         self._stored_revocations = [
@@ -130,6 +132,7 @@ class Verifier:
         ]
         applier.checksums.has_orders = compares_order
         applier.used_parts = identity.used
+        skips.on_decision = self.update
 
     @property
     def code(self) -> Code:
@@ -197,6 +200,7 @@ class Verifier:
         self.seals.rewind(index)
         self._waived = 0
         self._varied_through = 0
+        self._skips_checked = 0
 
         # A state machine that persists its own state may be ahead of the snapshot, at index `on_disk`.  It does not
         # execute the entries in between again, so their checksums are unknown.  If it had diverged in that range, the
@@ -498,6 +502,8 @@ class Verifier:
                 self._replay.forget_outcomes(seals.waived)
             self._clear_difference()
             self.mark_unproven(trail.verified + 1)
+        if self._skips_checked < self._raft.commit and self.needed_code is None:
+            self._check_skips()
         while seals.pending and seals.pending[0].sums.index <= trail.last and self.needed_code is None:
             seal = seals.pending[0]
             if seal.sums.index <= trail.verified or self._matches(seal):
@@ -511,6 +517,29 @@ class Verifier:
                 self.differ(entry, entry, self.code)
         if self.needed_code is None and max(trail.changed, seals.waived) <= trail.verified:
             self.is_proven = True
+
+    def _check_skips(self) -> None:
+        """Record a divergence if the state includes an entry that the group has skipped (Rule Skip in agreement.md).
+
+        The next seal may not reveal that, since it tolerates results that vary with the same code.
+        """
+        log = self._raft.log
+        settled = max(self.trail.verified, self.seals.waived)
+        first = max(self._skips_checked, settled, log.base_index) + 1
+        self._skips_checked = self._raft.commit
+        for _, verdict, index in decisions_in(log, first, self._raft.commit):
+            if verdict == SKIP and index > settled and self._was_executed(index):
+                text = "group %s: this replica's state includes entry %d, which the others skipped"
+                _logger.warning(text, self._context.group, index)
+                self.differ(index, index, self.code)
+                return
+
+    def _was_executed(self, index: int) -> bool:
+        """Return whether the state machine is known to have executed the unsealed entry at `index`."""
+        trail = self.trail
+        if index <= trail.unknown:
+            return self._skips.was_persisted_undecided(index)
+        return index <= trail.last and trail.results[index - trail.verified - 1] != SKIPPED
 
     def _matches(self, seal: Seal) -> bool:
         """Compare this replica's checksums with a seal, and return whether they match.
