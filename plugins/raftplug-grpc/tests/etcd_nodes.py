@@ -33,11 +33,13 @@ class Stubs(rpc.KVStub, rpc.WatchStub, rpc.LeaseStub, rpc.ClusterStub, rpc.Maint
 
 
 class Nodes(NodeProcesses):
-    def __init__(self, directory, count, options, settings):
+    def __init__(self, directory, count, options, settings, gateways):
         self.addresses = {f"n{number}": f"127.0.0.1:{port}" for number, port in enumerate(free_ports(count), 1)}
         self.address = self.addresses["n1"]
         (file := directory / "settings.toml").write_text(f"[raftplug]\n{settings}")
         words = {id: ["--config", str(file), "--serve", f"etcd://{at}{options}"] for id, at in self.addresses.items()}
+        for id, url in zip(words, gateways, strict=False):
+            words[id] += ["--serve", url]
         super().__init__("kv", list(words), directory=directory, options=words.get)
 
     def log(self, id="n1"):
@@ -48,8 +50,12 @@ class Nodes(NodeProcesses):
 
 
 @contextmanager
-def nodes(count=1, options="", settings=""):
-    with tempfile.TemporaryDirectory() as directory, Nodes(Path(directory), count, options, settings) as cluster:
+def nodes(count=1, options="", settings="", gateways=()):
+    """Run nodes until the end of the block.  `gateways` has a URL for each node at which it also serves HTTP."""
+    with (
+        tempfile.TemporaryDirectory() as directory,
+        Nodes(Path(directory), count, options, settings, gateways) as cluster,
+    ):
         for id in cluster.addresses:
             cluster.wait(id)
         yield cluster

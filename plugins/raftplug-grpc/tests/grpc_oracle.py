@@ -25,6 +25,7 @@ class OverGrpc:
         return {**answer, "header": {"revision": answer["header"]["revision"]}}
 
     def events(self):
+        self.ask("range", {"key": "YQ=="})  # A follower's watch progress may lag until a linearizable read.
         create = {**EVERYTHING, "start_revision": self.first, "prev_kv": True}
         stream = self.stubs.Watch(
             iter([rpc.WatchRequest(create_request=create), rpc.WatchRequest(progress_request={})])
@@ -37,11 +38,14 @@ class OverGrpc:
 
 
 def compare_seed(seed, count):
-    """Odd seeds use TLS and a token."""
+    """Odd seeds use TLS and a token.  Half of the seeds use a follower, and read each write back as `serializable`."""
+    uses_follower = seed % 4 < 2
     with etcd() as url, credentials() as (pem, tokens):
         options = f"?certificate={pem}&tokens={tokens}" * (seed % 2)
-        with nodes(options=options) as cluster:
-            return compare(url, seed, count, OverGrpc(cluster.address, *(pem, TOKEN) * (seed % 2)))
+        with nodes(3 if uses_follower else 1, options=options) as cluster:
+            leader = cluster.leader() if uses_follower else None
+            address = next(address for id, address in cluster.addresses.items() if id != leader)
+            return compare(url, seed, count, OverGrpc(address, *(pem, TOKEN) * (seed % 2)), uses_follower)
 
 
 if __name__ == "__main__":

@@ -102,6 +102,11 @@ def test_responses_to_random_requests_match_those_of_real_etcd():
 
 
 @pytest.mark.slow
+def test_responses_of_a_follower_match_those_of_real_etcd_also_for_serializable_ranges_after_writes():
+    assert compare_seed(100, 600)["serializable"] > 100
+
+
+@pytest.mark.slow
 def test_the_quick_start_runs_as_printed():
     address = f"127.0.0.1:{free_ports(1)[0]}"
     script = "".join(re.findall(r"(?s)```sh\n(.*?)```", section("grpc.md")))

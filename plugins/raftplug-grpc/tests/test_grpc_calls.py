@@ -13,10 +13,13 @@ import grpc
 import pytest
 from aetcd import rpc
 from etcd_nodes import Stubs, nodes
+from etcd_oracle import Etcd, b64
 from raftplug_grpc.calls import Calls
 from raftplug_kv.errors import InvalidRequest
 from raftplug_kv.etcd import Limits
+from served import wait_until_ready
 
+from support.ports import free_ports
 from support.waiting import wait_until
 
 pytestmark = [pytest.mark.process, pytest.mark.server]
@@ -201,3 +204,17 @@ def test_txn_over_the_operation_limit_is_rejected_before_reaching_the_backend():
     with pytest.raises(InvalidRequest, match="too many operations"):
         Calls._txn(service, None, rpc.TxnRequest(failure=[{"request_txn": large}]))
     assert asked == [1]
+
+
+@pytest.mark.slow
+def test_serializable_range_over_grpc_sees_a_put_that_the_same_follower_acknowledged_over_http():
+    gateways = [f"http://127.0.0.1:{port}" for port in free_ports(3)]
+    with nodes(3, gateways=gateways) as cluster:
+        leader = cluster.leader()
+        id, url = next(each for each in zip(cluster.addresses, gateways, strict=True) if each[0] != leader)
+        wait_until_ready(url)
+        writer, reader = Etcd(url), Stubs(cluster.addresses[id])
+        for number in range(50):
+            value = b"%d" % number
+            assert "header" in writer.ask("put", {"key": b64(b"k"), "value": b64(value)})
+            assert [kv.value for kv in reader.Range(rpc.RangeRequest(key=b"k", serializable=True)).kvs] == [value]

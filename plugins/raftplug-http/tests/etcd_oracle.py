@@ -3,6 +3,7 @@
     python plugins/raftplug-http/tests/etcd_oracle.py
 
 The responses must be equal, except for cluster ids, member ids, terms and times.  Starts the `etcd` on the PATH.
+Every fourth seed sends its requests through a follower's gateway, and reads each write back with `serializable`.
 """
 
 from __future__ import annotations
@@ -39,6 +40,7 @@ ENDS = [*KEYS, b"\0"]
 EVERYTHING = {"key": b"\0", "range_end": b"\0"}
 WATCHED = 100
 """Watch events are compared too, once per this many requests."""
+WRITES = ("put", "delete_range", "txn", "lease_revoke")
 ROUTES = {
     "range": "/v3/kv/range",
     "put": "/v3/kv/put",
@@ -145,6 +147,11 @@ class Draw:
     def lease_revoke(self) -> dict[str, Any]:
         return {"ID": self.random.choice([11, 12, 13])}
 
+    def read_back(self) -> dict[str, Any]:
+        """A serializable range for the latest write.  It avoids old revisions, since a compaction may lag."""
+        keys = {name: b64(value) for name, value in EVERYTHING.items()} if self.chance(0.5) else {"key": self.key()}
+        return {**keys, "serializable": True, "revision": self.random.choice([0, self.revision])}
+
     def leases(self) -> dict[str, Any]:
         return {}
 
@@ -223,6 +230,32 @@ class Etcd:
         return events
 
 
+class Follower:
+    """A client of a node's HTTP gateway.  A local state machine gets the same requests, to count the watch events."""
+
+    def __init__(self, url: str) -> None:
+        self.gateway, self.local = Etcd(url), Ours()
+
+    def ask(self, op: str, request: dict[str, Any]) -> Any:
+        answer = self.gateway.ask(op, request)
+        if op not in QUERIES:
+            self.local.ask(op, request)
+        return answer
+
+    def events(self) -> tuple[int, list[Any]]:
+        first, events = self.local.events()
+        return first, self.gateway.events(first, len(events))
+
+
+@contextlib.contextmanager
+def follower() -> Iterator[Follower]:
+    """Start three nodes, and yield a client of one that does not lead."""
+    from served import served  # It imports this module.
+
+    with tempfile.TemporaryDirectory() as directory, served(Path(directory), 3) as cluster:
+        yield Follower(next(url for id, url in cluster.urls.items() if cluster.nodes[id].status()["leader"] != id))
+
+
 @contextlib.contextmanager
 def etcd() -> Iterator[str]:
     """Start etcd on free ports.  Yields its URL."""
@@ -246,16 +279,20 @@ def etcd() -> Iterator[str]:
             process.wait()
 
 
-def compare(url: str, seed: int, count: int, ours: Any = None) -> Counter[str]:
+def compare(url: str, seed: int, count: int, ours: Any = None, reads_back: bool = False) -> Counter[str]:
     """Send the same requests to both.  Returns how many of each kind there were, and how many errors.
+
+    With `reads_back`, a serializable range directly follows each write.
 
     Raises:
         AssertionError: two answers differ.
     """
     theirs, ours, draw = Etcd(url), ours or Ours(), Draw(random.Random(seed))
     counts: Counter[str] = Counter()
+    op = ""
     for number in range(count):
-        op, request = draw.request()
+        op, request = ("range", draw.read_back()) if reads_back and op in WRITES else draw.request()
+        counts["serializable"] += "serializable" in request
         expected, found = theirs.ask(op, request), ours.ask(op, request)
         for answer in (expected, found) if op == "lease" else ():
             answer["TTL"] = str(min(0, int(answer["TTL"])))  # It depends on time.
@@ -275,7 +312,10 @@ def compare(url: str, seed: int, count: int, ours: Any = None) -> Counter[str]:
 def compare_seed(seed: int, count: int) -> Counter[str]:
     """Run the comparison against a fresh etcd."""
     with etcd() as url:
-        return compare(url, seed, count)
+        if seed % 4:
+            return compare(url, seed, count)
+        with follower() as ours:
+            return compare(url, seed, count, ours, reads_back=True)
 
 
 @click.command()

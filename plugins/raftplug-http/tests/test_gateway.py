@@ -160,3 +160,11 @@ def test_etcd3gw_test_suite_passes_against_the_gateway(url: str) -> None:
 def test_kv_machine_answers_random_gateway_requests_like_a_real_etcd() -> None:
     with etcd_oracle.etcd() as address:
         assert etcd_oracle.compare(address, 99, 2_000)["txn"] > 100
+
+
+@pytest.mark.process
+@pytest.mark.skipif(shutil.which("etcd") is None, reason="etcd is not installed")
+@pytest.mark.slow
+def test_follower_answers_random_gateway_requests_and_serializable_ranges_like_a_real_etcd() -> None:
+    with etcd_oracle.etcd() as address, etcd_oracle.follower() as ours:
+        assert etcd_oracle.compare(address, 98, 600, ours, reads_back=True)["serializable"] > 100

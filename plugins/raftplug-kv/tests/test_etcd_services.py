@@ -130,3 +130,52 @@ def test_applied_txn_with_a_too_large_response_gets_status_unavailable():
         assert status_of(raised.value)[1] == UNAVAILABLE
 
     play(scenario)
+
+
+async def follower_of(services):
+    leader = await asyncio.to_thread(services.cluster.leader)
+    return next(id for id in services.backends if id != leader)
+
+
+async def serializable(backend, **fields):
+    """Return the keys that a serializable range finds, and the virtual seconds that it took."""
+    began = asyncio.get_running_loop().time()
+    found = await backend.ask({"op": "range", "key": b"a", "range_end": b"z", **fields}, is_stale=True)
+    return [kv[0] for kv in found["kvs"]], asyncio.get_running_loop().time() - began
+
+
+@pytest.mark.parametrize("is_other_service", [False, True])
+def test_serializable_range_on_a_follower_sees_each_write_that_the_node_has_acknowledged(is_other_service):
+    async def scenario(services):
+        at = await follower_of(services)
+        reader = writer = services.backends[at]
+        if is_other_service:  # As with HTTP and gRPC on one node.
+            reader = Backend(services.cluster.nodes[at], "default", writer.form, Budget(print))
+        for request, keys in [
+            (PUT, [b"k"]),
+            ({"op": "delete_range", "key": b"k", "prev_kv": True}, []),  # This one is not batched.
+            ({"op": "txn", "success": [{**PUT, "lease": A}]}, [b"k"]),
+            ({"op": "lease_revoke", "id": A}, []),
+        ]:
+            revision = (await writer.ask(request))["revision"]
+            assert (await serializable(reader, revision=revision))[0] == keys, request
+        await services.elections[at].lock({"name": b"l", "lease": B})
+        assert (await serializable(reader))[0] == [b"l/2"]
+
+    play(scenario)
+
+
+@pytest.mark.parametrize("has_applied", [False, True])
+def test_serializable_range_on_a_cut_off_follower_waits_once_for_a_second_if_it_lacks_its_write(has_applied):
+    async def scenario(services):
+        at = await follower_of(services)
+        backend = services.backends[at]
+        await backend.ask(PUT)
+        if has_applied:
+            await asyncio.sleep(1)
+        services.cluster._killed.add(at)  # Drops its messages.
+        first, second = await serializable(backend), await serializable(backend)
+        assert first == ([b"k"] * has_applied, pytest.approx(0 if has_applied else 1, abs=0.1))
+        assert second == (first[0], pytest.approx(0, abs=0.1))
+
+    play(scenario)

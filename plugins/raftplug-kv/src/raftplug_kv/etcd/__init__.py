@@ -3,6 +3,7 @@
 requests.py     translates etcd requests into state machine requests
 responses.py    translates the state machine's results and errors into etcd's
 backend.py      request batching, response headers, and the maintenance calls
+own_writes.py   lets serializable ranges see the writes that the node has acknowledged
 limits.py       the service options that raise limits
 renewals.py     batches lease renewals
 addresses.py    the client URLs in the member list

@@ -23,6 +23,7 @@ from raftplug_kv.etcd.addresses import client_urls
 from raftplug_kv.etcd.buffers import Budget
 from raftplug_kv.etcd.fanout import Fanout
 from raftplug_kv.etcd.limits import Limits
+from raftplug_kv.etcd.own_writes import OwnWrites
 from raftplug_kv.etcd.renewals import Renewals
 from raftplug_kv.etcd.requests import Json
 from raftplug_kv.etcd.responses import AuthenticationOff, Responses, Unimplemented
@@ -56,6 +57,7 @@ class Backend:
         self._group = group
         self._reads = reads(node, group)
         self._changes = Batcher(partial(node.propose, group=group), several, partial(outcome, TransitionFailed))
+        self._own_writes = OwnWrites(node, group)
         self.waits = Waits(node, group)
         self._status: Json = {}
         self.own: Json = {}  # The cached fields of etcd's response header: cluster id, member id and Raft term.
@@ -68,8 +70,10 @@ class Backend:
         """Send a request to the state machine, and later call `ended` with the response or with an exception.
 
         `op` is the request's operation, and `size` its size in bytes, for batching.  With `is_stale`, a query reads
-        this node's local state instead of being linearizable.
+        this node's local state instead of being linearizable.  A range then still sees the node's acknowledged writes.
         """
+        if op not in QUERIES:
+            ended = partial(self._acknowledge, ended)
         if op in _CHECKED and not (op == "put" and request.get("key") and _PLAIN_PUT.issuperset(request)):
             try:
                 self._check(request)
@@ -85,12 +89,28 @@ class Backend:
             self._changes.submit({"op": "txn"}, lambda _: self._reads.submit(request, ended, size), size)
         elif op in QUERIES and not is_stale:
             self._reads.submit(request, ended, size)
+        elif op == "range" and (pending := self._own_writes.pending()):
+            pending.add_done_callback(lambda _: self._read_after_wait(request, ended))
         elif op in QUERIES:
-            self._reads.follow(self._node.read_async(request, group=self._group, consistency="stale"), ended)
+            self._read_locally(request, ended)
         elif _has_small_answer(request):
             self._changes.submit(request, ended, size)
         else:
             self._changes.follow(self._node.propose(request, group=self._group), ended)
+
+    def _acknowledge(self, ended: Ended, found: Any) -> None:
+        if type(found) is dict:
+            self._own_writes.note(found.get("revision", 0))
+        ended(found)
+
+    def _read_locally(self, request: Any, ended: Ended) -> None:
+        self._reads.follow(self._node.read_async(request, group=self._group, consistency="stale"), ended)
+
+    def _read_after_wait(self, request: Any, ended: Ended) -> None:
+        try:
+            self._read_locally(request, ended)
+        except RaftplugError as error:  # The node is stopping or overloaded, and `submit` has already returned.
+            ended(error)
 
     def _check(self, request: Json) -> None:
         """Validate a transition.  Raises InvalidRequest.
@@ -135,6 +155,7 @@ class Backend:
 
     async def response(self, revision: int, **fields: Any) -> Json:
         """Build a response message with a header."""
+        self._own_writes.note(revision)  # The responses about locks, elections and renewals do not come from `submit`.
         return {"header": {**await self.header(), "revision": self.form.scalar(revision)}, **self.form.fields(fields)}
 
     async def header(self) -> Json:
