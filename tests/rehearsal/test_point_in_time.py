@@ -24,6 +24,7 @@ from raftplug._machine.fingerprint import code_of
 from raftplug._machine.machine_factory import for_node
 from raftplug._util.points import microseconds, parse_point, shown_time
 from raftplug.cli import main
+from raftplug.cli.replaying import point_in_time
 from raftplug.cli.replaying.replayer import Replayer
 from raftplug.cli.replaying.span import Span
 from raftplug.client.backup_origin import clusters_of
@@ -117,6 +118,34 @@ def test_restore_replays_up_to_the_given_index_or_time_or_to_the_archives_end(si
         result = site.restore(*point, name=f"p{count}")
         assert site.state(result, name=f"p{count}") == ["one", "two", "three", "four"][:count]
     assert f"up to entry {site.entries[-1].index} at {shown_time(site.entries[-1].time_us)}" in result.stdout
+
+
+@pytest.mark.parametrize("is_still_ahead", [True, False])
+def test_restore_warns_if_it_ends_at_an_entry_that_a_wrong_clock_has_dated_too_late(site, is_still_ahead, monkeypatch):
+    """The leader's clock was a year ahead while it logged "two".  Only the later entries show that after the year."""
+    two, three, four = map(site.entry, ("two", "three", "four"))
+    wrong_us = two.time_us + 365 * 86_400 * 10**6
+    now_us = wrong_us + (-1 if is_still_ahead else 1)
+    monkeypatch.setattr(point_in_time, "time", Mock(wraps=time, time_ns=lambda: 1000 * now_us))
+    site.entries = [each._replace(time_us=wrong_us) if each is two else each for each in site.entries]
+    site.rearchive()
+    result = site.restore("--before", shown_time(four.time_us))
+    assert site.state(result) == ["one"]
+    assert f"; the next entry is dated {shown_time(wrong_us)}" in result.stdout
+    sign = "which is in the future" if is_still_ahead else f"although entry {three.index} is dated before your point"
+    assert f"warning: group a ends before entry {two.index}, dated {shown_time(wrong_us)}, {sign}" in result.stderr
+    assert site.state(site.restore("--before", four.index, name="advised"), name="advised") == ["one", "two", "three"]
+
+
+def test_restore_to_a_time_shows_the_time_of_the_first_excluded_entry_and_ignores_a_later_gap(site, monkeypatch):
+    two = site.entry("two")
+    monkeypatch.setattr(point_in_time, "time", Mock(wraps=time, time_ns=lambda: 1000 * two.time_us))
+    point = shown_time(two.time_us)
+    os.unlink(site.rearchive()[site.entry("four").index])
+    result = site.restore("--before", point)
+    assert f" replayed; the next entry is dated {point}\n" in result.stdout
+    assert "ends before entry" not in result.stderr
+    assert json.loads(site.restore("--before", point, "--json", name="json").stdout)["next_time"] == point
 
 
 def test_restore_rejects_an_invalid_point_or_one_outside_the_archives_range(site):

@@ -157,6 +157,8 @@ def command(
                 count = span.target - span.backup.snapshot.index
                 time = shown_time(span.time_us)
                 reached[span.backup.group] = {"file": span.backup.path, "time": time, "replayed": count}
+                if span.next_us is not None:
+                    reached[span.backup.group]["next_time"] = shown_time(span.next_us)
         progress = stack.enter_context(output.progress(f"restore of {id}"))
         restored = restore(
             sources, data_dir, id=id, peers=peers, group=list(only) or None, settings=Settings.load(), progress=progress
@@ -184,6 +186,8 @@ def command(
             click.echo(f"restored the state before {shown_point}")
         for each in groups:
             when = f" at {each['time']}, {each['replayed']:,} replayed" if archives else ""
+            if "next_time" in each:  # A jump shows a wrong clock.
+                when += f"; the next entry is dated {each['next_time']}"
             click.echo(f"{data_dir}: node {id} of {members}, group {each['group']} up to entry {each['index']}{when}")
         if archives and len(peers) > 1:
             others = (

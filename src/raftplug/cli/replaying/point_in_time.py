@@ -114,10 +114,26 @@ class PointInTime:
                 span.survey(before, progress)
             if not span.is_cut and before != span.target + 1:
                 self._check_group_end(span, archive, unread)
+            self._warn_of_wrong_clock(span)
             self.spans.append(span)
         self._warn_of_other_clusters(archive)
         if before is not None:
             self._check_end(archive, before)
+
+    def _warn_of_wrong_clock(self, span: Span) -> None:
+        """Warn if a clock that was ahead seems to have dated an entry after the point, which ends the replay early."""
+        if span.next_us is None:
+            return
+        if span.next_us > time.time_ns() // 1000:
+            sign = "which is in the future"
+        elif span.excluded_early:
+            sign = f"although entry {span.excluded_early} is dated before your point"
+        else:
+            return
+        self._warn(
+            f"group {span.backup.group} ends before entry {span.target + 1}, dated {shown_time(span.next_us)}, {sign}. "
+            "A clock was wrong, so earlier writes may be missing: give --before an index from `raftplug log`"
+        )
 
     def _warn_of_other_clusters(self, archive: ArchiveReader) -> None:
         """Warn about each other cluster that has archived entries since the backup was made.

@@ -7,7 +7,9 @@ only after the entry they concern: that the entry was skipped, and its seal (the
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import suppress
 from datetime import datetime
+from itertools import islice
 from typing import IO
 
 import msgpack
@@ -25,6 +27,7 @@ from raftplug.storage.archive.reader import ArchivedEntry, ArchiveError, Archive
 from raftplug.storage.interface import StoredSnapshot
 
 _PROGRESS_ENTRIES = 4_096
+_LOOKAHEAD_ENTRIES = 10_000  # How far to search beyond the needed entries for a clock that was set back.
 
 
 class Span:
@@ -39,6 +42,8 @@ class Span:
         time_us: when the target entry was logged or, if it is the backup's own last entry, when the backup was made.
         configuration: the membership at the target entry, as plain data.
         is_cut: whether the archive has an entry beyond the restore point.
+        next_us: if the point is a time, when the first excluded entry was logged; None if there is no such entry.
+        excluded_early: if the point is a time, an excluded transition that is dated before it; 0 if none was found.
         waived: the index of the last WAIVE entry (which gives up earlier seals) that affects the span; 0 if none.
         authors: for each code that has decided entries in the span, by code id, the last index that it sealed.
     """
@@ -49,6 +54,8 @@ class Span:
         self.time_us = 1000 * backup.made_at_ms
         self.configuration = backup.reader().configuration
         self.is_cut = False
+        self.next_us: int | None = None
+        self.excluded_early = 0
         self.waived = 0
         self.authors: dict[bytes, int] = {}
         self._archive = archive
@@ -110,8 +117,9 @@ class Span:
         end = max((last for _, last in self._archive.ranges(self.cluster, self.backup.group)), default=base)
         # Whether the entries excluded so far have only inexact times, and so may actually precede the point.
         may_be_earlier = before_us is not None
+        entries = self.entries(self.backup.snapshot)
         with open(self._seals_path, "wb") as seals:
-            for entry in self.entries(self.backup.snapshot):
+            for entry in entries:
                 self.is_cut |= entry.index == before_index or (before_us is not None and entry.time_us >= before_us)
                 if not self.is_cut:
                     self._include(entry)
@@ -119,6 +127,8 @@ class Span:
                     may_be_earlier = False
                 elif may_be_earlier and entry.kind in (TRANSITION, SESSION_TRANSITION):
                     raise self._unknown_time(entry)
+                if self.is_cut and before_us is not None:
+                    self._note_excluded(entry, before_us)
                 self._note_decision(entry, seals)
                 # Stop as early as possible, so that a gap or corruption further on does not matter.
                 has_target = self.is_cut or entry.index + 1 == before_index
@@ -126,6 +136,16 @@ class Span:
                     break
                 if entry.index % _PROGRESS_ENTRIES == 0:
                     progress(entry.index - base, max(end, entry.index) - base)
+        if before_us is not None:
+            with suppress(ArchiveError):  # The restore does not need these entries.
+                for entry in islice(entries, _LOOKAHEAD_ENTRIES):
+                    self._note_excluded(entry, before_us)
+
+    def _note_excluded(self, entry: ArchivedEntry, before_us: int) -> None:
+        if self.next_us is None:
+            self.next_us = entry.time_us
+        elif not self.excluded_early and entry.time_us < before_us and entry.kind in (TRANSITION, SESSION_TRANSITION):
+            self.excluded_early = entry.index
 
     def _refuse_point_before_backup(self, index: int | None, time_us: int | None) -> None:
         # The host that made the backup may have a slow clock, so the leader's last logged time counts too.
