@@ -191,12 +191,22 @@ def test_examples_of_the_keyed_objects_and_side_effects_guides_run(capsys):
 @pytest.mark.slow
 @pytest.mark.every_commit
 def test_examples_of_the_replicated_classes_guide_run():
-    define, call, wait, mirror, stored, validate, _, own, test = blocks((DOCS / "replicated.md").read_text(), "python")
+    guide = (DOCS / "replicated.md").read_text()
+    define, call, wait, mirror, stored, _, own, validate, _, test = blocks(guide, "python")
     wait = textwrap.indent(wait.replace("timeout=30", "timeout=0") + "    break", "    ")
     cluster = "from raftplug.testing import ThreeNodes\nthree = ThreeNodes(Stock).__enter__()\nclient = three.client\n"
     end = "import asyncio\nasyncio.run(main())\nthree.__exit__()\ntest_a_hold_expires()"
     program = f"{define}{stored}{validate}{own}{cluster}{call}{mirror}{test}async def main():\n{wait}\n{end}"
     assert python("-c", program) == "3\n2\n0\n"
+
+
+def test_json_example_rejects_deep_nesting_before_it_overflows_the_stack():
+    _, example = blocks(section("replicated.md", "Validate untrusted input"), "python")
+    exec(example, names := {})  # noqa: S102
+    assert names["parse"]('{"a": ["\\"' + "[" * 99 + '"]}') == {"a": ['"' + "[" * 99]}
+    for text in ("[" * 100_000, '["]",' * 100_000):
+        with pytest.raises(ValueError, match="nested too deeply"):
+            names["parse"](text)
 
 
 def test_periodic_timer_example_fires_in_every_period():
