@@ -113,3 +113,96 @@ def test_leading_scheduler_resigns_when_its_client_closes(client):
         wait_until(election.is_leader, "it leads")
     assert Election(client, "closed").leader() is None
     scheduler.shutdown()
+
+
+@pytest.fixture
+def start(client, request):
+    """Return a function that starts a scheduler under `LeaderOnly`, and returns it with its election."""
+
+    def start(paused, kind=Election):
+        scheduler, election = BackgroundScheduler(), kind(client, request.node.name, ttl=600)
+        election.leader = Mock(wraps=election.leader)
+        LeaderOnly(scheduler, election)
+        scheduler.start(paused=paused)
+        request.addfinalizer(lambda: scheduler.running and scheduler.shutdown())
+        return scheduler, election
+
+    return start
+
+
+def runs_a_job(scheduler):
+    ran = threading.Event()
+    scheduler.add_job(ran.set, misfire_grace_time=None)
+    return ran.wait(PATIENCE_S)
+
+
+def wait_for_calls(election, method, count):
+    """Wait until the scheduler has completed this many further calls of a method of its election."""
+    calls = Mock(wraps=getattr(election, method))
+    setattr(election, method, calls)
+    wait_until(lambda: calls.call_count > count, f"calls of {method}")
+
+
+@pytest.mark.parametrize("kind", [Election, pytest.param(AsyncElection, marks=pytest.mark.slow)])
+def test_scheduler_that_starts_paused_yields_the_leadership_to_a_running_one(start, kind):
+    _, paused = start(True, kind)
+    wait_until(paused.is_leader, "the paused scheduler leads")
+    scheduler, _ = start(False, kind)
+    assert runs_a_job(scheduler) and not paused.is_leader()
+
+
+def test_program_can_wait_for_is_leader_before_it_resumes_its_scheduler(start):
+    scheduler, election = start(True)
+    wait_until(election.is_leader, "the paused scheduler leads")
+    token = election.token
+    start(True)  # Another paused scheduler is no reason to resign.
+    wait_for_calls(election, "contenders", 2)
+    scheduler.resume()
+    assert runs_a_job(scheduler) and election.token == token
+
+
+def test_resumed_scheduler_takes_over_from_a_paused_leader_without_waiting_for_its_next_poll(start, monkeypatch):
+    monkeypatch.setattr("raftplug_primitives.apscheduler._PAUSE_S", 10 * PATIENCE_S)
+    monkeypatch.setattr("raftplug_primitives.apscheduler._WAIT_S", PATIENCE_S)
+    _, first = start(True)
+    wait_until(first.is_leader, "the first scheduler leads")
+    scheduler, election = start(True)
+    wait_until(lambda: election.leader.called, "the second scheduler has looked while it was paused")
+    scheduler.add_job((ran := threading.Event()).set, misfire_grace_time=None)
+    scheduler.resume()
+    assert ran.wait(PATIENCE_S) and election.is_leader()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("starts_paused", [False, True])
+def test_leader_that_is_paused_later_stays_leader(start, starts_paused):
+    scheduler, election = start(starts_paused)
+    wait_until(election.is_leader, "the scheduler leads")
+    scheduler.resume()
+    assert runs_a_job(scheduler)
+    token = election.token
+    scheduler.pause()
+    _, standby = start(False)
+    wait_for_calls(standby, "leader", 2)
+    assert election.is_leader() and election.token == token
+
+
+@pytest.mark.slow
+def test_running_scheduler_queues_again_if_the_paused_leader_has_overlooked_it(start):
+    _, paused = start(True)
+    wait_until(paused.is_leader, "the paused scheduler leads")
+    paused.contenders = lambda: ["only itself"]
+    scheduler, standby = start(False)
+    wait_for_calls(standby, "leader", 2)
+    del paused.contenders
+    assert runs_a_job(scheduler)
+
+
+def test_standby_scheduler_rarely_writes_while_the_leader_stays(client, start, request, monkeypatch):
+    for name in ("_PAUSE_S", "_WAIT_S"):
+        monkeypatch.setattr(f"raftplug_primitives.apscheduler.{name}", 0.001)
+    with Election(client, request.node.name, ttl=600):
+        _, standby = start(False)
+        standby.campaign = Mock(wraps=standby.campaign)
+        wait_for_calls(standby, "leader", 100)
+        assert standby.campaign.call_count < 30

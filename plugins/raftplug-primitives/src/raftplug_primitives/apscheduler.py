@@ -5,13 +5,15 @@ from __future__ import annotations
 import logging
 import threading
 from contextlib import suppress
+from time import monotonic
 from typing import Any, Final
 
-from apscheduler.events import EVENT_SCHEDULER_SHUTDOWN, EVENT_SCHEDULER_STARTED
+from apscheduler.events import EVENT_SCHEDULER_RESUMED, EVENT_SCHEDULER_SHUTDOWN, EVENT_SCHEDULER_STARTED
 from apscheduler.jobstores.base import JobLookupError
-from apscheduler.schedulers.base import BaseScheduler
+from apscheduler.schedulers.base import STATE_RUNNING, BaseScheduler
 
 from raftplug.errors import InvalidArgument, RaftplugError
+from raftplug_primitives.contender import Holder
 from raftplug_primitives.election import AsyncElection, Election
 
 __all__ = ["LeaderOnly"]
@@ -25,6 +27,12 @@ _POLL_S: Final = 0.5
 
 This is within APScheduler's default `misfire_grace_time` of 1 s.
 """
+_WAIT_S: Final = 1.0
+"""Seconds for which a running scheduler waits in the election's queue, so that a paused leader notices it."""
+_WATCH_S: Final = 0.2
+"""Seconds between a paused leader's checks of that queue."""
+_MAX_BACKOFF_S: Final = 300.0
+"""The longest time between two such waits."""
 
 
 class LeaderOnly:
@@ -36,6 +44,9 @@ class LeaderOnly:
         scheduler = BackgroundScheduler()
         LeaderOnly(scheduler, Election(client, "scheduler"))
         scheduler.start()
+
+    A scheduler that is elected while it is paused resigns as soon as a running scheduler campaigns.  A leader that is
+    paused later stays the leader, so no jobs run until it resumes.
 
     Args:
         scheduler: any APScheduler 3 scheduler.
@@ -56,7 +67,16 @@ class LeaderOnly:
         self._process_jobs = scheduler._process_jobs
         scheduler._process_jobs = self._process_if_leader
         self._stopped = threading.Event()
+        self._woken = threading.Event()  # Ends the pause between campaigns.
         self._thread = threading.Thread()
+        # A *stand-in* has campaigned while it was paused, and was not resumed since.  It leads only while no running
+        # scheduler wants to.  It cannot just abstain, since its program may wait for `is_leader` before `resume`.
+        self._is_stand_in = False
+        # The current leader's token, when this scheduler first saw it, and when to wait in the queue behind it again.
+        self._token: int | None = None
+        self._seen_at = self._wait_at = 0.0
+        # Campaign immediately after `resume`, or a job that is due would exceed its `misfire_grace_time`.
+        scheduler.add_listener(lambda _: self._woken.set(), EVENT_SCHEDULER_RESUMED)
         scheduler.add_listener(self._start, EVENT_SCHEDULER_STARTED)
         scheduler.add_listener(self._stop, EVENT_SCHEDULER_SHUTDOWN)
         if scheduler.running:
@@ -64,7 +84,8 @@ class LeaderOnly:
 
     def _process_if_leader(self) -> float:
         """Start the jobs that are due, if this process is the leader.  Returns the seconds until the next call."""
-        if not self._election.is_leader():
+        # A stand-in may be about to resign.  After `resume`, the background thread ends that role, and wakes us.
+        if self._is_stand_in or not self._election.is_leader():
             return _PAUSE_S
         try:
             delay: float | None = self._process_jobs()
@@ -83,19 +104,59 @@ class LeaderOnly:
     def _stop(self, _: Any) -> None:
         """Stop the background thread that campaigns for leadership.  Called when the scheduler shuts down."""
         self._stopped.set()
-        self._thread.join(_PAUSE_S)  # Give the thread time to resign: the program may close the client next.
+        self._woken.set()
+        self._thread.join(_WAIT_S + _PAUSE_S)  # Give the thread time to resign: the program may close the client next.
 
     def _contend(self) -> None:
         election = self._election
         while not self._stopped.is_set():
             try:
-                if not election.is_leader() and self._call("leader") is None and self._call("campaign", 0):
-                    _logger.info("this process runs the jobs of %r from now on", election.name)
-                    self._scheduler.wakeup()
+                if self._scheduler.state == STATE_RUNNING:
+                    self._campaign()
+                else:
+                    self._stand_in()
             except RaftplugError as error:
                 _logger.warning("this process does not run the jobs of %r: %s", election.name, error)
-            self._stopped.wait(_PAUSE_S)
+            self._woken.wait(_WATCH_S if self._is_stand_in and election.is_leader() else _PAUSE_S)
+            self._woken.clear()
         with suppress(RaftplugError):
+            self._call("resign")
+
+    def _campaign(self) -> None:
+        """Try to become the leader, as a running scheduler."""
+        was_stand_in, self._is_stand_in = self._is_stand_in, False
+        if self._election.is_leader():
+            is_new = was_stand_in
+        else:
+            leader = self._call("leader")
+            is_new = leader is None and self._call("campaign", 0)
+            if not is_new and self._should_wait_behind(leader):
+                is_new = self._call("campaign", _WAIT_S)
+        if is_new and self._scheduler.running:
+            _logger.info("this process runs the jobs of %r from now on", self._election.name)
+            self._scheduler.wakeup()
+
+    def _should_wait_behind(self, leader: Holder | None) -> bool:
+        """Return whether to wait in the election's queue now, which makes the leader resign if it is a stand-in.
+
+        Each wait costs two commits.  So wait behind a new leader, and then at doubling intervals in case it has missed
+        that.  `leader` is None if another scheduler has only just won.
+        """
+        now = monotonic()
+        if leader is None or leader.token != self._token:
+            self._token, self._seen_at = leader.token if leader else None, now
+        elif now < self._wait_at:
+            return False
+        self._wait_at = now + min(now - self._seen_at, _MAX_BACKOFF_S)
+        return True
+
+    def _stand_in(self) -> None:
+        """As a paused scheduler, lead if nobody else does, and resign if a running scheduler waits."""
+        if not self._election.is_leader():
+            self._is_stand_in, self._token = True, None
+            if self._call("leader") is None and self._call("campaign", 0):
+                _logger.info("this process leads %r, but runs no jobs while it is paused", self._election.name)
+        elif self._is_stand_in and len(self._call("contenders")) > 1:
             self._call("resign")
 
     def _call(self, method: str, *arguments: Any) -> Any:
