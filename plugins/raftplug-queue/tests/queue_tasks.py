@@ -3,11 +3,12 @@
 import ctypes
 import json
 import os
+import signal
 import time
 from pathlib import Path
 
 import raftplug_queue.celery  # noqa: F401
-from celery import Celery, chord
+from celery import Celery, chord, signals
 from celery.exceptions import Reject
 
 TRANSPORT = "raftplug_queue.celery:Transport"
@@ -24,16 +25,28 @@ def make(directory, url, **settings):
     app.conf.update({"broker_transport": TRANSPORT, "broker_connection_retry_on_startup": True, **settings})
     app.recipe = json.dumps({"directory": str(directory), "url": url, **settings})
 
-    @app.task(name="note", bind=True, shared=False)
-    def note(self, label, seconds=0, until=None, retries=0, padding=""):
+    def run(task, label, seconds, until):
         with open(Path(directory, "runs"), "a") as file:
-            file.write(f"{label} {self.request.hostname.partition('@')[0]}\n")
+            file.write(f"{label} {task.request.hostname.partition('@')[0]}\n")
         time.sleep(seconds)
         while until and not Path(directory, until).exists():
             time.sleep(0.02)
+
+    @app.task(name="note", bind=True, shared=False)
+    def note(self, label, seconds=0, until=None, retries=0, padding=""):
+        run(self, label, seconds, until)
         if self.request.retries < retries:
             raise self.retry(countdown=0.01)
         return label
+
+    @app.task(name="fail", bind=True, shared=False)
+    def fail(self, label, how, times, until=None):
+        """Kills its process (`how` is "kill") or is requeued ("reject") in its first `times` runs."""
+        run(self, label, 0, until)
+        if [each for each, _ in runs(directory)].count(str(label)) <= times:
+            if how == "kill":
+                os.kill(os.getpid(), signal.SIGKILL)
+            raise Reject(requeue=True)
 
     @app.task(name="total", shared=False)
     def total(numbers=()):
@@ -81,4 +94,13 @@ def make(directory, url, **settings):
 
 
 if "QUEUE_TASKS" in os.environ:
-    app = make(**json.loads(os.environ["QUEUE_TASKS"]))
+    recipe = json.loads(os.environ["QUEUE_TASKS"])
+    app = make(**recipe)
+
+    @signals.worker_process_init.connect
+    @signals.worker_process_shutdown.connect
+    def linger(signal, **_):
+        """Hold up a pool process for as long as a file has the signal's name, and record that in a second file."""
+        while Path(recipe["directory"], signal.name).exists():
+            Path(recipe["directory"], "lingering").touch()
+            time.sleep(0.02)

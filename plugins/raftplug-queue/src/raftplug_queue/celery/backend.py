@@ -27,7 +27,7 @@ from raftplug_queue import calls
 from raftplug_queue.calls import Request
 from raftplug_queue.celery import parts, publishing, sendings, stalls, worker
 from raftplug_queue.celery.broker import Broker, broker_of
-from raftplug_queue.celery.options import Options, options_of, parse
+from raftplug_queue.celery.options import Options, options_of, parse, warn_once
 from raftplug_queue.celery.transport import Transport
 from raftplug_queue.machine.requests import MAX_U32, MAX_VALUE, SECOND
 
@@ -151,6 +151,10 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]  # Celery ships no ty
 
     def delete(self, key: bytes) -> None:
         self._broker.write({"op": "forget", "key": _name(key)})
+
+    def expire(self, key: bytes, value: Any) -> None:
+        """Only warn: the state machine cannot change a stored result's expiry."""
+        warn_once("calls", "backend.expire; to keep results for another time, set result_expires")
 
     def _store_result(
         self, task_id: str, result: Any, state: str, traceback: Any = None, request: Any = None, **_: Any

@@ -24,6 +24,7 @@ from raftplug_queue.celery.broker import Broker, broker_of
 from raftplug_queue.celery.declarations import Declaration, Declarations
 from raftplug_queue.celery.feed import Delivery, Feed, Start
 from raftplug_queue.celery.options import Options, warn_once
+from raftplug_queue.celery.requeues import Requeues
 from raftplug_queue.jobs import Jobs
 from raftplug_queue.machine.requests import MAX_U32, SECOND
 
@@ -77,6 +78,8 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu ships no types.
         self._was_empty = True
         self._options: Options = connection.options
         self._calls: deque[Callable[[], None]] = deque()
+        self._requeues = Requeues()
+        self.before_pump: Callable[[], None] | None = None  # Can queue requests, which then share `pump`'s commit.
 
     @property
     def _broker(self) -> Broker:
@@ -338,6 +341,8 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu ships no types.
     def pump(self) -> None:
         """Send pending acknowledgements and request more messages.  Raises a connection error if the lease ended."""
         if feed := self.feed:
+            if self.before_pump is not None:
+                self.before_pump()
             feed.is_wanted = True
             feed.pump()
             if self._consuming:
@@ -410,6 +415,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu ships no types.
             self._settle(tag, "bury")
             return None
         message.must_start = job.must_start
+        self._requeues.check(job, message.headers.get("task"))
         if no_ack:
             self.basic_ack(tag)
         elif job.must_start and not ("task" in message.headers and "celery.worker.consumer" in sys.modules):
@@ -424,6 +430,8 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu ships no types.
         self._settle(delivery_tag, "delete")
 
     def basic_reject(self, delivery_tag: str, requeue: bool = False) -> None:
+        if requeue:
+            self._requeues.count(int(delivery_tag.rpartition(".")[2]))
         self._settle(delivery_tag, "release" if requeue else "delete")
 
     def _settle(self, tag: str, op: str, **fields: Any) -> None:

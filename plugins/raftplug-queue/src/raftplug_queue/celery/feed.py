@@ -64,6 +64,10 @@ class Start:
         """Return whether the job still belongs to this worker.  If so, it counts as started from now on."""
         return self._feed.hand_over(self._key, self._answer.result())
 
+    def undo(self) -> None:
+        """Return the job to its queue as if it had not started.  Call this only if its task has certainly not run."""
+        self._feed.settle(*self._key, "release", unused=True)
+
 
 class Feed:
     """Prefetches and acknowledges the jobs of one channel, with one transition in flight at a time.

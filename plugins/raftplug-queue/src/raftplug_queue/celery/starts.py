@@ -11,13 +11,13 @@ from collections.abc import Callable
 from functools import cache, partial, wraps
 from typing import Any
 
-from celery import bootsteps, canvas, signals
-from celery.exceptions import TaskRevokedError
+from celery import canvas, signals
 
 from raftplug.kit.internals import are_unchanged
 from raftplug_queue.celery import publishing, stalls, worker
 from raftplug_queue.celery.channel import Channel
 from raftplug_queue.celery.feed import Start
+from raftplug_queue.celery.handover import Handover, lost
 
 
 def install() -> None:
@@ -61,32 +61,15 @@ def _received(sender: Any, request: Any, **_: Any) -> None:
     if not isinstance(channel, Channel):
         return
     worker.note_consumer()
-    if _can_log_starts() and (start := channel.start_of(request.message, once=not request.task.acks_late)):
-        # With a pool such as prefork, the task runs in another process, and Celery calls `execute_using_pool` only
-        # once a pool slot is free.  So the task can start as soon as its `start` request is committed.
-        if sender.pool.uses_semaphore and sender.hub:
-            request.execute_using_pool = partial(_hand_over, sender, request, start, request.execute_using_pool)
-        else:
-            request.on_accepted = partial(_accept, request, start, request.on_accepted)
-
-
-def _hand_over(consumer: Any, request: Any, start: Start, execute: Callable[[Any], Any], pool: Any) -> None:
-    """Send the `start` request, and pass the task to the pool once that is committed.
-
-    This runs in the worker's event loop, so it must not block.
-    """
-
-    def go_on() -> None:
-        if consumer.blueprint.state != bootsteps.RUN:  # Closing the channel will requeue the task.
-            return
-        try:
-            if not start.may_run():
-                raise _lost(request)
-            execute(pool)
-        except TaskRevokedError:
-            consumer.controller.semaphore.release()
-
-    start.send().when_done(lambda _: request.message.channel.call_soon(go_on))
+    if not _can_log_starts():
+        return
+    start = channel.start_of(request.message, once=not request.task.acks_late)
+    if sender.pool.uses_semaphore and sender.hub:  # With a pool such as prefork, the task runs in another process.
+        if not hasattr(sender, "raftplug_handover"):
+            sender.raftplug_handover = Handover(sender)
+        sender.raftplug_handover.manage(request, start)
+    elif start is not None:
+        request.on_accepted = partial(_accept, request, start, request.on_accepted)
 
 
 def _accept(request: Any, start: Start, accepted: Callable[..., None], *arguments: Any) -> None:
@@ -97,12 +80,5 @@ def _accept(request: Any, start: Start, accepted: Callable[..., None], *argument
     """
     stalls.waiting(start.send(at_once=True).result)()
     if not start.may_run():
-        raise _lost(request)
+        raise lost(request)
     accepted(*arguments)
-
-
-def _lost(request: Any) -> TaskRevokedError:
-    from celery.worker import state
-
-    state.task_ready(request)
-    return TaskRevokedError(f"{request.id} is not run here: it has returned to the queue")
