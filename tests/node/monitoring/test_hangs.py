@@ -18,6 +18,8 @@ from raftplug._util import stacks
 from raftplug._util.threads import outcome_of
 from raftplug.client.status import merge_status
 from raftplug.core import Future
+from raftplug.problems import CODES, Problem
+from raftplug.wire.obstacle import remedied
 from support.world import GROUP, IDS, Counter, World
 
 TIMEOUT_MS = Settings().election_timeout_ms
@@ -202,7 +204,7 @@ def test_error_that_stops_a_replica_names_its_line_and_suggests_skip_only_for_a_
     assert world.driver(world.first).status()["obstacle"]["remedy"] == problem["remedy"]
 
 
-@pytest.mark.parametrize("other_call", ["write", "later read", "read in the same job"])
+@pytest.mark.parametrize("other_call", ["write", "stale read", "linearizable read", "read in the same job"])
 def test_slow_read_is_a_problem_only_while_it_delays_another_call_and_still_returns(start, other_call):
     world = start()
     world.result(world.propose(world.first, {}))  # Its seal is committed during the read, but delays no caller.
@@ -212,7 +214,10 @@ def test_slow_read_is_a_problem_only_while_it_delays_another_call_and_still_retu
     world.wait(10)
     if other_call != "read in the same job":
         assert not world.problems(world.first)
-        world.propose(world.first, {}) if other_call == "write" else world.query(world.first, "quick")
+        if other_call == "write":
+            world.propose(world.first, {})
+        else:
+            world.read(world.first, consistency=other_call.split()[0])
         world.run(50)
     assert world.problems(world.first)
     world.release()
@@ -243,6 +248,23 @@ def test_call_is_not_logged_while_it_reports_progress_and_only_a_write_is_a_prob
     assert bool(world.problems(id)) == (call == "write") and not warnings_in(caplog)
     world.wait(10)
     assert world.problems(id) and warnings_in(caplog)
+
+
+def test_obstacle_takes_only_the_remedy_of_a_stuck_or_failed_replica():
+    problems = [Problem("code_needed", "", "deploy"), Problem("apply_stuck", "", "restart")]
+    assert remedied(Problem("apply_stuck", ""), problems).remedy == "restart"
+    assert remedied(Problem("code_needed", ""), problems).remedy == CODES["code_needed"].remedy
+
+
+def test_consecutive_slow_calls_do_not_add_up_to_a_hang(start, caplog):
+    world = start()
+    for _ in range(2):
+        world.query(world.first, "hang", timeouts=1)
+        world.wait(6)
+        assert world.blocked and not world.problems(world.first)
+        world.release()
+        world.gate.clear()
+    assert not warnings_in(caplog)
 
 
 def test_slow_snapshot_is_not_a_hang(start, caplog):
@@ -281,6 +303,17 @@ def test_places_in_thread_shows_both_ends_of_a_deep_stack_and_a_recursion_once()
     places = functions["f30"](50)
     assert places[:3] == ["deep.py:2 in f0", "deep.py:3 in f1", "deep.py:4 in f2"]
     assert len(places) == 11 and places[5] == "…" and gc.isenabled()
+
+
+def test_places_in_thread_without_application_code_are_its_other_frames_and_gc_stays_disabled():
+    timer = threading.Timer(3600, print)
+    timer.start()
+    gc.disable()
+    try:
+        assert stacks.places_in_thread(timer.ident)[-1].endswith(" in _bootstrap") and not gc.isenabled()
+    finally:
+        gc.enable()
+        timer.cancel()
 
 
 def test_places_in_thread_names_a_line_of_a_busy_loop_whose_jump_has_none():

@@ -4,6 +4,7 @@
 """
 
 import logging
+import reprlib
 from collections import deque, namedtuple
 from dataclasses import dataclass, field
 from types import SimpleNamespace
@@ -49,6 +50,18 @@ class HiddenAttrs:
 class Named(Linked):
     def __repr__(self):
         return "<a course>"
+
+
+@dataclass(eq=False)
+class Decorated(Linked):
+    @reprlib.recursive_repr()
+    def __repr__(self):
+        return "<a course>"
+
+
+class Roster(list):
+    def __repr__(self):
+        return "<a roster>"
 
 
 class Printable(Linked):
@@ -136,7 +149,7 @@ ORDINARY = {
     "many objects that share one": lambda: ValueError([Linked([shared]) for shared in [Linked()] * 15_000]),
     "one object repeated": lambda: ValueError([Linked()] * 5_000),
     "a field without repr": lambda: ValueError(dense(Hidden), dense(HiddenAttrs)),
-    "a handwritten repr": lambda: ValueError(dense(Named)),
+    "a handwritten repr": lambda: ValueError(dense(Named), dense(Decorated), Roster([dense()])),
     "a handwritten str": lambda: ValueError(dense(Printable)),
     "an exception with a handwritten str": lambda: Polite(dense()),
 }
