@@ -366,15 +366,14 @@ def test_follower_that_lost_its_mark_and_saved_the_skipped_write_copies_the_stat
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("machine", [Persistent, Relenting])
-def test_running_follower_that_executed_a_skipped_write_drops_it_even_if_it_restarts_before_the_copy(
+def test_running_follower_that_executed_a_skipped_write_stops_and_drops_the_write_after_a_restart(
     core: Any, machine: Any
 ) -> None:
     world = Forgetful(core, machine)
     follower = world.execute_skipped_entry()
-    verifier = world.driver(follower).agreement.verifier
     world.cut.clear()
-    world.until(lambda: verifier.divergence)
-    world.run(1)
+    world.until(lambda: follower in world.errors)
+    assert "which the others skipped" in world.errors[follower]
     world.restart(follower)
     world.machines[follower].is_robust = True
     assert world.result(world.read(follower, 15_000)) == 1

@@ -13,7 +13,7 @@ MUTANTS = tuple(
         ("of another log", *LAST, "self._raft.log.checksum_at(index) != checksum", "False"),
         ("of a diverged state", *RESUME, "replay.record.diverged", "False"),
         ("with a skipped entry", *RESUME, "verdict == SKIP", "False"),
-        ("hides a later skip", "replica/skips.py", "Skips._has_executed", "max(loaded,", "max(applier.loaded,"),
+        ("hides a later skip", "replica/skips.py", "Skips.has_executed", "max(loaded,", "max(applier.loaded,"),
         ("beyond the commit index", *RESUME, "context.raft.resume(index)", "pass"),
         ("overtakes a snapshot", COMPACTION, "Compaction._may_checkpoint", "self._pinned_index", "0"),
         ("at a stop, overtakes a snapshot", COMPACTION, "Compaction._ends_with_checkpoint", "self._pinned_index", "0"),

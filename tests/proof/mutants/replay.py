@@ -52,7 +52,7 @@ MUTANTS = (
     Mutant(
         "skipped entry executed in silence",
         "replica/skips.py",
-        "Skips._has_executed",
+        "Skips.has_executed",
         "< index <= applier.applied",
         "< index <= 0",
         tests=(_SKIPS + "member_replaying_the_whole_log_also_skips_a_skipped_entry_or_stops_if_it_executed_it",),
@@ -80,5 +80,13 @@ MUTANTS = (
         "index not in self._known_at_startup",
         "True",
         tests=RESTARTS,
+    ),
+    Mutant(
+        "restart trusts files with a skipped write",
+        "replica/skips.py",
+        "Skips.scan",
+        "self._applier.abilities.on_disk",
+        "False",
+        tests=(_SKIPS + "running_follower_that_executed_a_skipped_write_stops_and_drops_the_write_after_a_restart",),
     ),
 )

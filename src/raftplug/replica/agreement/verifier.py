@@ -521,7 +521,8 @@ class Verifier:
     def _check_skips(self) -> None:
         """Record a divergence if the state includes an entry that the group has skipped (Rule Skip in agreement.md).
 
-        The next seal may not reveal that, since it tolerates results that vary with the same code.
+        The next seal may not reveal that, since it tolerates results that vary with the same code.  This check is for
+        a state that was loaded.  If this process has executed the entry, `Skips` stops the replica.
         """
         log = self._raft.log
         settled = max(self.trail.verified, self.seals.waived)
@@ -535,8 +536,10 @@ class Verifier:
                 return
 
     def _was_executed(self, index: int) -> bool:
-        """Return whether the state machine is known to have executed the unsealed entry at `index`."""
+        """Return whether the loaded state is known to include the effects of the unsealed entry at `index`."""
         trail = self.trail
+        if index in self._replay.record.skipped or self._skips.has_executed(index):
+            return False
         if index <= trail.unknown:
             return self._skips.was_persisted_undecided(index)
         return index <= trail.last and trail.results[index - trail.verified - 1] != SKIPPED
