@@ -11,7 +11,7 @@ from raftplug._base.settings import Settings
 from raftplug._machine.state_machine import StateMachine
 from raftplug._util.foreign import described
 from raftplug.core import Future
-from raftplug.errors import InvalidArgument, MachineFailed, TransitionFailed
+from raftplug.errors import InvalidArgument, TransitionFailed
 from raftplug.node.registry.registry import Declared
 from raftplug.node.shutdown import Shutdown
 from raftplug.replica.skips import mark
@@ -266,19 +266,32 @@ def test_member_replaying_the_whole_log_also_skips_a_skipped_entry_or_stops_if_i
 @pytest.mark.slow
 def test_status_names_the_entry_on_which_the_machine_is_stuck(core: Any) -> None:
     seen: list[str] = []
+    jobs: list[Any] = []
 
     class Endless(Counter):
         def apply_transition(self, transition: Any) -> int:
-            world.now += 5_000_000
+            world.run(5_000)  # The event loop keeps running, as it does beside the state machine's thread.
             seen.extend(world.driver(leader).status()["problems"])
-            raise MachineFailed("enough") from MemoryError()
+            return 0
 
-    world = World(core, machine=Endless)
+    def apply(job: Any, done: Any) -> None:
+        if is_deferred:
+            jobs.append(job)
+        else:
+            job()
+            done(None)
+
+    world, is_deferred = World(core, machine=Endless), False
+    for id in IDS:
+        world.restart(id, apply=apply)
+    world.run(3_000)
+    is_deferred = True
     leader = world.elect()
+    index = world.raft(leader).log.last_index + 1
     world.propose(leader, {"add": 1})
-    with pytest.raises(MachineFailed):
-        world.run(100)
-    assert any(f"applying entry {world.raft(leader).log.last_index} " in text for text in seen)
+    world.until(lambda: jobs)
+    jobs[0]()  # The leader is the first to learn that the entry is committed.
+    assert any(f"applying entry {index} " in text for text in seen)
 
 
 class Relenting(Counter):
