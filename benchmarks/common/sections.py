@@ -334,6 +334,22 @@ def sql(smoke: bool) -> Section:
     )
 
 
+def sql_schema(smoke: bool) -> Section:
+    tables = 10 if smoke else 300
+    found = script("machines/sql.py", scale=0.02 if smoke else 1, tables=tables)
+    labels = {
+        "query": "a query by primary key",
+        "date_query": "a query with a computed date modifier",
+        "date_update": "a write with a computed date modifier",
+        "schema_change": "a schema change",
+    }
+    rows = []
+    for load, label in labels.items():
+        small, large = found[f"{load}_small_us"], found[f"{load}_large_us"]
+        rows.append([label, cell(small), cell(large), times(ratios(large, small))])
+    return Section(table(["CPU time of all nodes per statement, µs", "1 table", f"{tables} tables", "ratio"], rows))
+
+
 def run_carts(smoke: bool, *loads: str) -> Any:
     if not Postgres.is_installed():
         raise RuntimeError(f"this section needs {Postgres.needs}: see benchmarks/README.md")
@@ -626,6 +642,7 @@ SECTIONS: dict[str, Callable[[bool], Section]] = {
     "edits": edits,
     "queue": work_queue,
     "sqlite": sql,
+    "sqlite_schema": sql_schema,
     "memory": memory,
     "rolling": rolling,
     "groups": many_groups,

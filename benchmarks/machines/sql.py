@@ -1,10 +1,11 @@
 """raftplug-sqlite beside a local SQLite and raftplug-kv, in turns.
 
-python benchmarks/machines/sql.py [--megabytes 2000]
+python benchmarks/machines/sql.py [--megabytes 2000 | --tables 300]
 
 Inserts per second with 256 in flight, the latency of a lone insert, the cost per statement of a transaction, read-only
 pages from four workers, `executemany`, a scan with a date modifier, a connection for each request, and the
-nodes' peak memory while a large database is written and then reaches a new node under load.
+nodes' peak memory while a large database is written and then reaches a new node under load.  With
+`--tables`, only the nodes' CPU time per statement, on a small schema and on a large one.
 """
 
 from __future__ import annotations
@@ -31,9 +32,17 @@ from raftplug_sqlite.dbapi import connect
 from raftplug.testing import NodeProcesses
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+from common import hosting
 from common.figures import write
 
 TABLE, INSERT, ROW = "CREATE TABLE t(id INTEGER PRIMARY KEY, v)", "INSERT INTO t(v) VALUES(?)", ["x" * 20]
+COLUMNS = ", ".join(f"column{number} varchar(100)" for number in range(12))
+SCHEMA_LOADS = {
+    "query": ["SELECT v FROM t WHERE id = 1"],
+    "date_query": ["SELECT date('now', id || ' days') FROM t WHERE id = 1"],
+    "date_update": ["UPDATE t SET v = date('now', id || ' days') WHERE id = 1"],
+    "schema_change": ["CREATE INDEX new ON t(v)", "DROP INDEX new"],
+}
 Figures = dict[str, list[float]]
 
 
@@ -94,9 +103,8 @@ def pages(open_one: Callable[[], Any]) -> float:
 
 
 def cpu_s(cluster: NodeProcesses) -> float:
-    """The CPU time that the nodes' threads have used."""
-    files = (file for node in cluster.nodes.values() for file in Path(f"/proc/{node.process.pid}/task").iterdir())
-    return sum(int((file / "schedstat").read_text().split()[0]) for file in files) / 1e9
+    """The CPU time that the nodes have used, including their threads that have ended."""
+    return hosting.cpu_s([node.process.pid for node in cluster.nodes.values()])
 
 
 def application(cluster: NodeProcesses, found: Figures, scale: float) -> None:
@@ -136,6 +144,26 @@ def requests(cluster: NodeProcesses, found: Figures, scale: float) -> None:
             found["kept_us"].append(statistics.mean(timed(partial(serve, kept), max(2, 200 * scale))))
 
 
+def schemas(small: NodeProcesses, large: NodeProcesses, found: Figures, tables: int, scale: float) -> None:
+    """Measure the nodes' CPU time per statement, in turns on a database with one table and on one with `tables`."""
+    others = "".join(
+        f"CREATE TABLE t{n}({COLUMNS}); CREATE INDEX i{n} ON t{n}(column0); CREATE INDEX j{n} ON t{n}(column1);"
+        for n in range(1, tables)
+    )
+    turns = []
+    for size, cluster, definitions in (("small", small, ""), ("large", large, others)):
+        db = connect(cluster.client, autocommit=True)
+        db.executescript(f"BEGIN; {TABLE}; INSERT INTO t VALUES(1, ''); {definitions} COMMIT")
+        turns.append((size, cluster, db))
+    for load, statements in SCHEMA_LOADS.items():
+        count = max(1, int((500 if "query" in load else 20) * scale))
+        for size, cluster, db in turns * 5:
+            before = cpu_s(cluster)
+            for sql in statements * count:
+                db.execute(sql).fetchall()
+            found[f"{load}_{size}_us"].append(1e6 * (cpu_s(cluster) - before) / (count * len(statements)))
+
+
 def insert_all(db: Any, rows: list[Any]) -> None:
     with db:
         db.executemany(INSERT, rows)
@@ -173,17 +201,22 @@ def large(cluster: NodeProcesses, found: Figures, megabytes: int) -> None:
 @click.command(help=__doc__)
 @click.option("--scale", default=1.0, help="Multiplies the numbers of inserts.")
 @click.option("--megabytes", default=200, help="Size of the large database; 0 leaves it out.")
+@click.option("--tables", default=0, help="Only compare a schema of this many tables with a schema of one.")
 @click.option("--json", "file", type=Path)
-def main(scale: float, megabytes: int, file: Path | None) -> None:
+def main(scale: float, megabytes: int, tables: int, file: Path | None) -> None:
     found: Figures = defaultdict(list)
     with NodeProcesses("sqlite") as cluster:
-        connect(cluster.client, autocommit=True).execute(TABLE)
-        with NodeProcesses("kv") as other:
-            speed(cluster, KV(other.client), found, scale)
-        application(cluster, found, scale)
-        requests(cluster, found, scale)
-        if megabytes:
-            large(cluster, found, megabytes)
+        if tables:
+            with NodeProcesses("sqlite") as other:
+                schemas(cluster, other, found, tables, scale)
+        else:
+            connect(cluster.client, autocommit=True).execute(TABLE)
+            with NodeProcesses("kv") as other:
+                speed(cluster, KV(other.client), found, scale)
+            application(cluster, found, scale)
+            requests(cluster, found, scale)
+            if megabytes:
+                large(cluster, found, megabytes)
     click.echo(json.dumps({name: list(map(round, runs)) for name, runs in found.items()}))
     write(file, found)
 
