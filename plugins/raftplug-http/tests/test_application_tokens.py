@@ -41,3 +41,11 @@ def test_authenticate_accepts_only_a_whole_token_given_as_a_string_list_or_itera
         return [await is_accepted(app, password) for password in ("secret", "sec", "", "secret")]
 
     assert asyncio.run(attempts()) == [True, False, False, True]
+
+
+@pytest.mark.slow
+def test_an_empty_string_of_tokens_does_not_accept_the_empty_password(node):
+    async def attempt():
+        return await is_accepted(application(node, "default", ""), "")
+
+    assert not asyncio.run(attempt())

@@ -173,3 +173,15 @@ def test_queries_that_block_inside_one_step_delay_neither_writes_nor_other_queri
     finally:
         release.set()
     assert [each.result(TIMEOUT_S)["rows"] for each in slow] == [[[1]]] * 3
+
+
+def test_replaced_runner_takes_no_further_job(patient):
+    overdue_at, patient._overdue_at = patient._overdue_at, None  # As after a slow job, so the second job takes over.
+    release_replaced, release_runner = hold(patient), hold(patient)
+    patient._overdue_at, started = overdue_at, threading.Event()
+    patient.submit(started.set)
+    release_replaced.set()
+    has_started_early = started.wait(0.2)
+    release_runner.set()
+    assert not has_started_early
+    assert started.wait(TIMEOUT_S)
