@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import raftplug_sqlite
 
 from raftplug._base import constants
 
@@ -227,6 +228,36 @@ def test_source_imports_no_pickle_marshal_shelve_or_dill() -> None:
 
 
 ROOT = Path(__file__).parents[2]
+SQLITE = ROOT / "plugins" / "raftplug-sqlite" / "src" / "raftplug_sqlite"
+
+
+def _sqlite_map() -> dict[str, list[Path]]:
+    """Return the files under each heading of the map in the SQLite plugin's docstring."""
+    text = ast.get_docstring(ast.parse((SQLITE / "__init__.py").read_text())) or ""
+    groups: dict[str, list[Path]] = {}
+    for heading, lines in re.findall(r"^(\S.*):\n\n((?: {4}.+\n?)+)", text, re.MULTILINE):
+        paths = [SQLITE / line.split()[0] for line in lines.splitlines()]
+        groups[heading] = [file for path in paths for file in (path.rglob("*.py") if path.is_dir() else [path])]
+    return groups
+
+
+def test_map_of_the_sqlite_plugin_lists_each_file_once() -> None:
+    listed = [file for files in _sqlite_map().values() for file in files]
+    assert sorted([*listed, SQLITE / "__init__.py"]) == sorted(SQLITE.rglob("*.py"))
+
+
+def test_sqlite_modules_that_run_on_replicas_never_import_the_client_side() -> None:
+    groups = _sqlite_map()
+    client_side = {
+        ".".join(file.relative_to(SQLITE.parent).with_suffix("").parts).removesuffix(".__init__")
+        for file in groups.pop("The client side sends requests to the state machine")
+    }
+    # The package itself re-exports the DB-API driver's names, so `from raftplug_sqlite import connect` counts too.
+    client_side |= {f"raftplug_sqlite.{name}" for name in raftplug_sqlite.__all__}
+    assert len(groups) == 3
+    for files in groups.values():
+        for file in files:
+            assert not _imports(file) & client_side, file
 
 
 def test_protocol_page_lists_every_kind_and_reply_code_with_its_number() -> None:

@@ -1,4 +1,78 @@
-"""Replicated SQLite with transactions.  The package re-exports `raftplug_sqlite.dbapi`, a DB-API 2.0 module."""
+"""Replicated SQLite with transactions.  The package re-exports `raftplug_sqlite.dbapi`, a DB-API 2.0 module.
+
+The engine, the state machine and the shared modules run on the replicas.  Whatever they contribute to the result of a
+log entry must be deterministic, and must stay the same in later releases.  They never import the client side.  Start
+reading at machine.py, or at client.py.
+
+The engine runs one connection's SQL:
+
+    engine.py            runs users' statements deterministically, and within limits
+    permissions.py       decides what a statement may do
+    scans.py             finds out what a statement or a definition needs, and caches that
+    dates.py             finds the date function calls that might use the node's time zone
+    functions.py         replaces the built-in functions whose results would differ between replicas
+    likes.py             LIKE and GLOB for long patterns
+    regexp.py            REGEXP, at a bounded cost
+    patterns.py          compiles the patterns of REGEXP
+    django/functions.py  the SQL functions that Django's queries call
+    django/times.py      the calendar arithmetic of those functions
+    parts.py             tracks what results depend on besides SQLite, such as the time zone data
+    failures.py          distinguishes a statement's errors from the failures of one node
+    memory.py            limits SQLite's memory
+    query_cache.py       reuses the prepared queries of a read-only connection
+    files.py             the database files, and the VFS through which SQLite accesses them and the clock
+    checksums.py         verifies each page that is read
+
+The state machine applies log entries, and answers queries:
+
+    machine.py           dispatches transitions and queries, and creates and loads snapshots
+    operations.py        defines and validates those transitions and queries
+    turns.py             the queue of transactions that want to write
+    writer.py            the writing connection, and its open transaction
+    loaded.py            validates an uploaded database file
+    wal.py               limits the size of the write-ahead log
+    readers.py           runs queries, and stores the pages of large results
+    pool.py              the idle read-only connections
+    query_threads.py     the threads that run queries
+    views.py             the snapshots that read-only transactions see
+    kept_views.py        keeps those snapshots across a graceful restart
+    backups.py           checks the database in a backup
+
+The client side sends requests to the state machine:
+
+    client.py            `Database` and `AsyncDatabase`
+    pages.py             sends their requests, and fetches large results
+    leases.py            renews the lease of a transaction
+    foreign_keys.py      decides for each statement whether foreign keys are enforced
+    pragmas.py           answers the pragmas that would change nothing
+    scripts.py           splits SQL text into statements
+    values.py            converts parameters and result values
+    errors.py            converts error results into exceptions
+    mistakes.py          warns about arguments and schemas that are unlikely to work as intended
+    _compat.py           recognizes the errors of nodes that run earlier releases
+    dumps.py             writes the database as a file or as SQL text
+    loads.py             loads such a file or text
+    dbapi.py             the DB-API driver
+    session.py           the transactions of a DB-API connection
+    savepoints.py        defers savepoints until the next write
+    sharing.py           lets a process's connections share one `Client`
+    async_driver.py      the DB-API driver for SQLAlchemy's asyncio engine
+    dialect.py           the SQLAlchemy dialect
+    django/base.py       the Django backend
+    django/local.py      registers the plugins' SQL functions on Django's local test database
+    command/             the `raftplug sql` command
+    rqlite/              rqlite's HTTP API, which a node serves as a client of the group
+
+Shared modules serve both sides:
+
+    results.py           the result of a statement, as plain data
+    syntax.py            tokenizes SQL
+    texts.py             quotes names, and reads text that is not valid UTF-8
+    libraries.py         SQL functions written in Python, and the libraries in which plugins supply them
+    stacks.py            runs SQLite on a thread whose stack is large enough
+    temporary.py         chooses the directory for temporary files
+    django/__init__.py   imports nothing, because replicas import this package too
+"""
 
 from collections.abc import Iterable
 from importlib import import_module
