@@ -23,7 +23,7 @@ from raftplug.storage.interface import Identity
 from raftplug.storage.records import MemoryStorage
 from raftplug.testing.simulation import Register
 from raftplug.transport.memory import MemoryCluster
-from support.earlier_releases import RELEASES, VALUES, Items, ids_of, node, unpack
+from support.earlier_releases import FIRST_RELEASES, VALUES, Items, ids_of, node, unpack
 from support.processes import story
 from support.world import World
 
@@ -40,7 +40,7 @@ def assert_has_everything(member):
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("how", ["stopped", "killed"])
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("release", FIRST_RELEASES)
 def test_old_data_directories_keep_state_and_sessions_and_accept_a_new_member(release, how, tmp_path, url):
     path = unpack(release, tmp_path) / how
     with contextlib.ExitStack() as stack:
@@ -68,7 +68,7 @@ def test_integer_ids_address_old_members_whose_ids_are_digit_strings(tmp_path, u
         assert client.change_members("remove", 3)["voters"] == ["1", "2"]
 
 
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("release", FIRST_RELEASES)
 def test_recover_works_on_a_data_directory_of_an_earlier_release(release, tmp_path, url):
     path = unpack(release, tmp_path) / "killed"
     recover(path / "1", 1)
@@ -77,7 +77,7 @@ def test_recover_works_on_a_data_directory_of_an_earlier_release(release, tmp_pa
 
 
 @pytest.mark.parametrize("group", ["items", "kv"])
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("release", FIRST_RELEASES)
 def test_restore_accepts_a_backup_of_an_earlier_release(release, group, tmp_path, url):
     restore(unpack(release, tmp_path) / f"{group}.backup", tmp_path / "n1", id="n1", peers=["n1"])
     value = VALUES["in the snapshot"]

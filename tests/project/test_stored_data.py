@@ -1,0 +1,164 @@
+"""The data of each recorded release opens with its known contents, and accepts more writes.
+
+support/earlier_releases.py describes the archives, and support/recorded_data.py wrote their contents in numbered parts.
+The newest release is a default test.  test_earlier_releases.py opens the data of releases 0.1.0 and 0.1.1.
+"""
+
+import uuid
+from contextlib import closing
+from datetime import date
+from decimal import Decimal
+from functools import partial
+from itertools import product
+
+import pytest
+import raftplug_sqlite
+from click.testing import CliRunner
+from raftplug_kv import KV, DistributedDict
+from raftplug_primitives import Counter, Map, Queue
+from raftplug_queue import Jobs
+
+import raftplug
+from raftplug.cli import main
+from support.earlier_releases import IDS, RELEASES, catch_up, running, unpack
+from support.recorded_account import Account, Deposit
+from support.recorded_data import (
+    IN_LOG,
+    IN_SNAPSHOT,
+    LARGE,
+    NEW,
+    ROW,
+    TIMEOUT_S,
+    append_once,
+    deposit_once,
+    machines_of,
+    numbers_of,
+    write,
+)
+
+ACCOUNTS = raftplug.keyed(Account)
+
+
+def check_kv(client, parts):
+    kv = KV(client, TIMEOUT_S)
+    found = kv.range(b"key", b"kez")
+    assert [(each.key, each.value, each.version) for each in found] == [(b"key %d" % n, b"\xff", 2) for n in parts]
+    assert [kv.get(each.key, each.create_revision) for each in found] == [b"old"] * len(parts)
+    assert [each.mod_revision for each in found] == sorted({each.mod_revision for each in found})
+    assert sorted(each.lease for each in found) == [lease.id for lease in kv.leases()]
+    assert DistributedDict(client, "dict/", TIMEOUT_S).copy() == {str(n): {"grün": [n]} for n in parts}
+    assert client.read({"op": "get", "key": "parts"}, TIMEOUT_S) == "".join(map(str, parts))
+
+
+def check_primitives(client, parts):
+    assert Counter(client, "counter", timeout=TIMEOUT_S).value() == sum(10**n for n in parts)
+    assert Map(client, "map", timeout=TIMEOUT_S).copy() == {n: [1.5, b"\xff"] for n in parts} | {"last": parts[-1]}
+    assert Map(client, "large", timeout=TIMEOUT_S).copy() == dict.fromkeys(range(LARGE), parts[-1])
+    lock = client.read({"op": "queue", "kind": "lock", "name": "lock"}, TIMEOUT_S)
+    assert [each["holder"] for each in lock["holders"]] == ["holder 1"]
+    assert [each["holder"] for each in lock["waiting"]] == [f"holder {n}" for n in parts[1:]]
+    queue = Queue(client, "queue", timeout=TIMEOUT_S)
+    assert len(queue) == len(parts)
+    if NEW in parts:  # Reading the items removes them, so do that last.
+        assert [queue.get(TIMEOUT_S) for _ in parts] == [{"part": n} for n in reversed(parts)]
+
+
+def check_queue(client, parts):
+    ids = []
+    for part in parts:
+        jobs = Jobs(client, f"tube {part}", timeout=TIMEOUT_S)
+        buried, delayed, ready = map(jobs.peek, ("buried", "delayed", "ready"))
+        assert (buried.body, delayed.body, ready.body, ready.priority) == (b"buried", b"delayed", b"\xff", part)
+        assert jobs.put("a duplicate", key=f"job {part}") == ready.id
+        ids += [buried.id, delayed.id, ready.id]
+    assert ids == sorted(set(ids))
+
+
+def check_sqlite(client, parts):
+    with closing(raftplug_sqlite.connect(client, autocommit=True, timeout=TIMEOUT_S)) as db:
+        assert db.execute("SELECT * FROM notes").fetchall() == [(n, *ROW) for n in parts]
+        assert db.execute("SELECT * FROM audited ORDER BY part").fetchall() == [(n, 1) for n in parts]
+        assert db.execute("SELECT * FROM spanning").fetchall() == ([("before",), ("after",)] if IN_LOG in parts else [])
+        assert db.execute("PRAGMA integrity_check").fetchall() == [("ok",)]
+
+
+def contents_after(parts):
+    """Return what `Account.contents` must give.  Each deposit has cancelled the timer of the one before it."""
+    deposits = [Deposit(Decimal(f"{n}.50"), date(2024, 1, n), {"grün", b"\xff"}) for n in parts]
+    return [deposits, [True] * len(parts), len(parts) - 1]
+
+
+def check_account(client, parts):
+    assert raftplug.proxy(Account, client, TIMEOUT_S).contents() == contents_after(parts)
+
+
+def check_accounts(client, parts):
+    accounts = raftplug.objects(Account, client, TIMEOUT_S)
+    for part in parts:
+        deposit_once(client, part)
+    assert accounts["all"].contents() == accounts["once"].contents() == contents_after(parts)
+    assert [accounts[f"grün {n}"].contents() for n in parts] == [contents_after([n]) for n in parts]
+
+
+CHECKS = {
+    "kv": check_kv,
+    "primitives": check_primitives,
+    "queue": check_queue,
+    "sqlite": check_sqlite,
+    "account": check_account,
+    "accounts": check_accounts,
+}
+
+
+def check(clients, parts):
+    for group, client in clients.items():
+        CHECKS[group](client, parts)
+
+
+def check_and_extend(release, path, ids, parts, restarts=False):
+    """Start nodes on old data, check it, write more, and check again.  With `restarts`, restart before that check."""
+    start = partial(running, partial(machines_of, release), path, url := f"memory://{uuid.uuid4().hex}", ids)
+    with start() as (nodes, clients):
+        append_once(url, parts[-1])
+        check(clients, parts)
+        write(url, clients, NEW)
+        catch_up(nodes, clients)
+        for node, group in product(nodes, clients):  # A repair would hide that a healthy file could not be read.
+            assert node.status(group=group)["damage"]["findings"] == 0, (node.id, group)
+        if not restarts:
+            check(clients, [*parts, NEW])
+    if restarts:
+        with start() as (_, clients):
+            check(clients, [*parts, NEW])
+
+
+def cases(releases):
+    return [pytest.param(each, marks=[] if each == RELEASES[-1] else [pytest.mark.slow]) for each in releases]
+
+
+def restore(path, *options):
+    command = ["restore", path / "all.backup", "--id", "new", "--peers", "new", "--data-dir", path / "new", *options]
+    done = CliRunner().invoke(main, list(map(str, command)))
+    assert done.exit_code == 0, done.output
+
+
+@pytest.mark.parametrize("how", ["stopped", "killed"])
+@pytest.mark.parametrize("release", cases(RELEASES))
+def test_data_directories_keep_their_contents_and_accept_writes(release, how, tmp_path):
+    # A restart also reads what this release has made of the old files.  It is left out of the default tests for speed.
+    restarts = release != RELEASES[-1]
+    check_and_extend(release, unpack(release, tmp_path) / how, IDS, [IN_SNAPSHOT, IN_LOG], restarts)
+
+
+@pytest.mark.parametrize("release", cases(RELEASES))
+def test_restored_backup_has_its_contents_and_accepts_writes(release, tmp_path):
+    restore(unpack(release, tmp_path))
+    check_and_extend(release, tmp_path, ["new"], [IN_SNAPSHOT])
+
+
+@pytest.mark.parametrize("release", cases(each for each in RELEASES if numbers_of(each) >= (0, 8)))
+def test_log_archive_brings_a_backup_up_to_date(release, tmp_path):
+    machines = {"account": f"{__name__}:Account", "accounts": f"{__name__}:ACCOUNTS"}
+    groups = [f"--group={group}={machines.get(group, group)}" for group in machines_of(release)]
+    restore(unpack(release, tmp_path), "--archive", tmp_path / "archive", *groups)
+    check_and_extend(release, tmp_path, ["new"], [IN_SNAPSHOT, IN_LOG])

@@ -1,0 +1,135 @@
+"""What the archives of earlier releases contain: one function for each group, which writes a numbered part.
+
+These functions run with each recorded release, and again in the tests.  So each may use only what the first release of
+its group had, and must keep writing the same data.  To record a new kind of data, add a group to `GROUPS`.
+"""
+
+from contextlib import closing, contextmanager, suppress
+from decimal import Decimal
+
+import raftplug_sqlite
+from raftplug_kv import KV, DistributedDict
+from raftplug_primitives import Counter, Map, Queue
+from raftplug_queue import Jobs
+
+import raftplug
+
+IN_SNAPSHOT, IN_LOG, NEW = 1, 2, 3  # The numbers of the parts.  The tests write the last one.
+TIMEOUT_S = 60
+DAY_S = 86400
+LARGE = 1001  # From release 0.3.0 on, a write of this many items is staged, which needs a newer snapshot format.
+ROW = (-(2**63), 1.5, "grün", b"\xff", None)
+SCHEMA = """
+    CREATE TABLE IF NOT EXISTS notes(part INTEGER PRIMARY KEY, a, b, c, d, e);
+    CREATE TABLE IF NOT EXISTS audit(part REFERENCES notes, token UNIQUE, copy);
+    CREATE TABLE IF NOT EXISTS spanning(text);
+    CREATE VIEW IF NOT EXISTS audited AS SELECT part, token = copy FROM audit;
+    CREATE TRIGGER IF NOT EXISTS noted AFTER INSERT ON notes BEGIN
+        INSERT INTO audit VALUES (new.part, random(), NULL);
+        UPDATE audit SET copy = token;
+    END;
+"""
+
+
+def write_kv(client, part):
+    kv = KV(client, TIMEOUT_S)
+    kv.put(b"key %d" % part, b"old")
+    kv.put(b"key %d" % part, b"\xff", kv.grant(DAY_S, renew=False).id)
+    kv.put(b"key deleted", b"")
+    kv.delete(b"key deleted")
+    DistributedDict(client, "dict/", TIMEOUT_S)[str(part)] = {"grün": [part]}
+
+
+def write_primitives(client, part):
+    Counter(client, "counter", timeout=TIMEOUT_S).add(10**part)
+    Map(client, "map", timeout=TIMEOUT_S).update({part: [1.5, b"\xff"], "last": part})
+    Map(client, "large", timeout=TIMEOUT_S).update(dict.fromkeys(range(LARGE), part))
+    Queue(client, "queue", timeout=TIMEOUT_S).put({"part": part}, priority=10 - part)
+    # The first part holds the lock, and the later ones wait.  A `Lock` would release its ticket when the client closes.
+    ticket = {"ticket": part, "holder": f"holder {part}", "value": None, "ttl": DAY_S, "limit": 1, "wait": True}
+    client.propose({"op": "acquire", "kind": "lock", "name": "lock", **ticket}, TIMEOUT_S)
+
+
+def write_queue(client, part):
+    jobs = Jobs(client, f"tube {part}", timeout=TIMEOUT_S)
+    jobs.put("buried")
+    jobs.reserve(TIMEOUT_S).bury()
+    jobs.put("delayed", delay=DAY_S)
+    jobs.put(b"\xff", priority=part, key=f"job {part}")
+
+
+def write_sqlite(client, part):
+    with closing(raftplug_sqlite.connect(client, timeout=TIMEOUT_S)) as db:
+        db.executescript(SCHEMA)
+        with db:
+            db.execute("INSERT INTO notes VALUES (?, ?, ?, ?, ?, ?)", (part, *ROW))
+
+
+@contextmanager
+def open_sql_transaction(client):
+    """Keep a transaction open during the block, so that a snapshot has its first half, and the log has the rest."""
+    with closing(raftplug_sqlite.connect(client, timeout=TIMEOUT_S)) as db, db:
+        db.execute("INSERT INTO spanning VALUES ('before')")
+        yield
+        db.execute("INSERT INTO spanning VALUES ('after')")
+
+
+def _deposit(account, part):
+    account.deposit(part, amount=Decimal(f"{part}.50"))
+    with suppress(ValueError, raftplug.errors.TransitionFailed):
+        account.deposit(part + 10, amount=Decimal(-1))
+
+
+def write_account(client, part):
+    _deposit(raftplug.proxy(_account_class(), client, TIMEOUT_S), part)
+
+
+def write_accounts(client, part):
+    for key in ("all", f"grün {part}"):
+        _deposit(raftplug.objects(_account_class(), client, TIMEOUT_S)[key], part)
+    deposit_once(client, part)
+
+
+def deposit_once(client, part):
+    """Deposit with an idempotency key, so that repeating the call changes nothing."""
+    account = raftplug.objects(_account_class(), client, TIMEOUT_S)["once"]
+    raftplug.idempotent(account, f"part {part}").deposit(part, amount=Decimal(f"{part}.50"))
+
+
+def _account_class():
+    from support.recorded_account import Account  # Release 0.2.0 cannot import it.
+
+    return Account
+
+
+GROUPS = {  # The first release that had the group's state machine, the function that writes a part, and the machine.
+    "kv": ("0.2.0", write_kv, lambda: "kv"),
+    "primitives": ("0.2.0", write_primitives, lambda: "primitives"),
+    "queue": ("0.2.0", write_queue, lambda: "queue"),
+    "sqlite": ("0.2.0", write_sqlite, lambda: "sqlite"),
+    "account": ("0.3.0", write_account, lambda: _account_class()()),
+    "accounts": ("0.4.0", write_accounts, lambda: raftplug.keyed(_account_class())),
+}
+
+
+def numbers_of(version):
+    return tuple(map(int, version.split(".")))
+
+
+def machines_of(release):
+    """Return a new state machine for each group that a release has recorded."""
+    return {group: make() for group, (first, _, make) in GROUPS.items() if numbers_of(first) <= numbers_of(release)}
+
+
+def append_once(url, part):
+    """Append to a text key in a named session, so that repeating the call changes nothing."""
+    with raftplug.Client(url, "kv", session=f"part {part}") as client:
+        client.propose({"op": "append", "key": "parts", "value": str(part)}, TIMEOUT_S, sequence=1)
+
+
+def write(url, clients, part):
+    """Write a part to each group.  `clients` has a client for each."""
+    append_once(url, part)
+    for group, client in clients.items():
+        _, write_part, _ = GROUPS[group]
+        write_part(client, part)
