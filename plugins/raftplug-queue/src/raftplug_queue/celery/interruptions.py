@@ -57,9 +57,10 @@ def _stalls_of(process: Any) -> Stalls | None:
 
 @cache
 def _patch() -> None:
-    """Apply the cancellation patch, and the time limit patch for the pool in use.  Runs only once."""
+    """Apply the cancellation patch, and the patches for the pool in use.  Runs only once."""
     _keep_cancelled()
     if detect_environment() == "gevent":
+        _acknowledge_at_shutdown()
         _postpone_in_gevent()
     else:
         _postpone_in_prefork()
@@ -81,6 +82,25 @@ def _keep_cancelled() -> None:
         return original_cancel(request, *arguments, **options)
 
     request_class.cancel = cancel
+
+
+def _acknowledge_at_shutdown() -> None:
+    """Make a stopping gevent worker send its pending acknowledgements, as newer releases of Celery do themselves.
+
+    Celery 5.3 drops them, so the tasks that have finished during a warm shutdown would be buried, or run again.
+    """
+    needed = "shutdown(self)", "perform_pending_operations(self)"
+    if not are_unchanged("celery.worker.consumer:Consumer", *needed, otherwise="a shutdown may bury finished tasks"):
+        return
+    consumer_class = import_module("celery.worker.consumer").Consumer
+    original_shutdown = consumer_class.shutdown
+
+    @wraps(original_shutdown)
+    def shutdown(consumer: Any) -> None:
+        consumer.perform_pending_operations()
+        original_shutdown(consumer)
+
+    consumer_class.shutdown = shutdown
 
 
 def _postpone_in_prefork() -> None:
