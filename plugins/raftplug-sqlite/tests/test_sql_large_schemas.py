@@ -117,8 +117,12 @@ def test_schema_change_scans_only_the_new_definition(db, monkeypatch, padding):
 
 @pytest.mark.parametrize(
     ("sql", "parameters"),
-    [(COMPUTED, []), (COMPUTED + LONG_COMMENT, []), (BOUND, ["+1 day", "UTC"])],
-    ids=["computed modifier", "long text", "parameter that looks like a time zone"],
+    [
+        pytest.param(COMPUTED, [], id="computed modifier"),
+        pytest.param(COMPUTED + LONG_COMMENT, [], id="long text"),
+        pytest.param(BOUND, ["+1 day", "UTC"], id="parameter that looks like a time zone"),
+        pytest.param("select date('2024-01-31', :by) where :zone <> ''", {"by": "+1 day", "zone": "UTC"}, id="named"),
+    ],
 )
 def test_date_queries_and_plain_queries_each_reuse_their_connection(db, monkeypatch, sql, parameters):
     opened = recorded(monkeypatch, Engine, "__init__")
