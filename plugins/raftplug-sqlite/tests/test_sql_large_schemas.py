@@ -132,6 +132,16 @@ def test_date_queries_and_plain_queries_each_reuse_their_connection(db, monkeypa
     assert len(opened) == 2
 
 
+def test_create_index_that_is_rejected_as_a_query_does_not_affect_later_date_queries(db):
+    assert db.query("create index i on t(date(a, a || ' days'))")["error"] == "NotReadOnly"
+    assert db.query("select date('now', a || ' days') from t", moment=[0, b""])["rows"] == [["1970-01-02"]]
+
+
+def test_bound_modifier_that_is_no_time_zone_keeps_the_built_in_date_function(db):
+    assert db.query(BOUND, parameters=["+1 day", "CET"])["rows"] == [["2024-02-01"]]
+    assert [engine.functions.replaced for engine in db.machine._readers.pool._idle] == [set()]
+
+
 def test_connections_of_rare_date_queries_do_not_crowd_out_the_others(db, monkeypatch):
     for count in range(1, pool._MAX_IDLE + 3):
         assert db.query(f"select date('2024-01-31'{', a || char(32, 100, 97, 121)' * count}) from t")["rows"]
