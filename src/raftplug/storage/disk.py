@@ -226,11 +226,10 @@ class DirectoryStorage(RecordStorage):
         is_check_due = time.monotonic() >= self._check_at
         if is_check_due:
             self._run_check(self._watch.verify)
+        self._watch.knows_times = False  # Before the write: one that finds the disk full may have changed a file too.
         super()._apply(changes, apply)
         if is_check_due or self._journal.written is not self._noted:
             self._note_files()
-        else:
-            self._watch.knows_times = False
 
     def _note_files(self) -> None:
         """After a commit, have the watch record the state of the files that the journal writes to."""
