@@ -6,6 +6,9 @@ Real nodes run on data directories and a virtual clock, each with a budget of by
 log, small writes are acknowledged without a long pause.  Work that does not fit says so, and gives its space back.
 `status` exits with 0 only where a write succeeds.  Once there is space, all nodes recover without a restart, and have
 every acknowledged write.  A failure prints its seed and acts.
+
+Each seed then runs a second cluster, on disks of the size that docs/sizing.md asks for, under a sustained burst of
+writes.  That state fits, so every write must be acknowledged, with no refused snapshot and no election.
 """
 
 from __future__ import annotations
@@ -15,6 +18,7 @@ import io
 import random
 import re
 import sys
+import tempfile
 import threading
 from collections import Counter
 from pathlib import Path
@@ -26,6 +30,7 @@ from raftplug.client.backup import verified
 from raftplug.errors import DiskFull, RaftplugError, Unavailable
 from support import seeded
 from support.blobs import Blob, MeasuredBlob
+from support.bursts import volume_bytes, write_burst
 from support.deployment import IDS, Deployment
 from support.small_disks import PLENTY, SmallDisks
 
@@ -277,5 +282,53 @@ def search(seed: int, root: Path) -> Counter[str]:
     return operator.verdicts
 
 
+def sustain(seed: int, root: Path) -> Counter[str]:
+    """Run one seed's burst of writes, with the default settings; returns how many MB were written."""
+    chance = random.Random(seed)
+    ids = chance.choice((IDS[:1], IDS[:1], IDS))
+    sizes = chance.choice(({"a": 40 * MB}, {"a": 80 * MB}, {"a": 60 * MB, "b": MB}, {"a": 30 * MB, "b": 30 * MB}))
+    value_bytes = chance.choice((30_000, 100_000, 1_000_000))
+    in_flight = chance.choice((4, 16, 48)) * MB // value_bytes
+    total = 5 * max(sizes.values())
+    with (
+        SmallDisks(root, seed) as disks,
+        Deployment(root, dict.fromkeys(sizes, Blob), seed=seed, peers=ids) as deployment,
+    ):
+        deployment.start(*ids)
+        for id in ids:
+            disks.leave(id, volume_bytes(sum(sizes.values())) - disks.used(id))
+        for group, size in sizes.items():
+            deployment.client(group).propose(["size", size], 20)
+
+        def state():
+            """Return each replica's term, and whether it reports a snapshot that did not fit."""
+            nodes = deployment.nodes
+            return {
+                (id, group): (nodes[id].status(group)["term"], "snapshot_no_room" in deployment.codes(id, group))
+                for id in ids
+                for group in sizes
+            }
+
+        deployment.sleep(1)
+        before = state()
+        try:
+            for _ in write_burst(deployment, total, value_bytes, in_flight):
+                assert state() == before, (
+                    f"a burst must cause no election and no refused snapshot, but {before} became {state()}"
+                )
+        except BaseException as error:
+            error.add_note(f"seed {seed}: {len(ids)} nodes, {sizes}, {in_flight} writes of {value_bytes:,} bytes")
+            raise
+    return Counter({"MB written in bursts": total * len(sizes) // MB})
+
+
+def search_and_sustain(seed: int, root: Path) -> Counter[str]:
+    verdicts = Counter[str]()
+    for part in (search, sustain):
+        with tempfile.TemporaryDirectory(dir=root) as directory:
+            verdicts += part(seed, Path(directory))
+    return verdicts
+
+
 if __name__ == "__main__":
-    seeded.main(search, __doc__)
+    seeded.main(search_and_sustain, __doc__)

@@ -19,6 +19,7 @@ from typing import Any
 from raftplug._base.constants import (
     APPEND_RESPONSE,
     FOLLOWER,
+    HIGHEST,
     LEADER,
     PRE_VOTE,
     PRE_VOTE_RESPONSE,
@@ -77,6 +78,7 @@ class Storm:
         self.net: list[tuple[int, int, bytes]] = []
         self.cut: set[tuple[int, int]] = set()
         self.quiet = False
+        self.has_short_disks = seed % 5 == 4  # Writes then leave out some of the entries that wait.
         self.limits = {
             "max_append_bytes": chance.choice((30, 100, 65536)),
             "window_bytes": chance.choice((1, 200, 262144)),
@@ -301,7 +303,10 @@ class Storm:
         """Take what is ready, send it, and check everything that one replica can have broken."""
         replica = self.replicas[id]
         raft, disk = replica.raft, replica.disk
-        ready = raft.ready(may_write)
+        write_up_to = HIGHEST
+        if self.has_short_disks and not self.quiet:
+            write_up_to = raft.stable + self.random.choice((0, 1, 1, 3))
+        ready = raft.ready(may_write, write_up_to)
         for message in ready.messages:
             self.check_sent(id, disk, message)
             if message.kind == SNAPSHOT:

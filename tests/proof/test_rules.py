@@ -712,6 +712,33 @@ def test_random_fault_storm_exercises_elections_commits_reads_and_snapshots() ->
     assert any(replica.raft.snapshot_index > 0 for storm in storms for replica in storm.replicas.values())
 
 
+def test_entries_after_write_up_to_are_neither_written_nor_committed_until_the_limit_rises(core: Any) -> None:
+    net = Net(core, 1)
+    leader = net.elect(1)
+    before = leader.stable
+    for _ in range(3):
+        leader.propose(TRANSITION, b"x")
+    assert not leader.ready(True, before).write
+    ready = leader.ready(True, before + 2)
+    assert (ready.first, ready.block) == (before + 1, leader.log.slice(before + 1, before + 3))
+    leader.persisted()
+    assert (leader.stable, leader.commit) == (before + 2, before + 2)
+    assert leader.ready().first == before + 3
+
+
+def test_a_vote_is_written_despite_write_up_to_and_replaces_truncated_entries_on_disk(core: Any) -> None:
+    net = Net(core, 3, {1: Disk(core, [1, 1, 1], term=2)})
+    raft, disk = net.rafts[1], net.disks[1]
+    leaders_log = Disk(core, [1, 2, 2, 2]).log
+    raft.step(net.message(APPEND, 2, index=1, log_term=1, data=leaders_log.slice(2, 5)), 2)
+    assert not raft.ready(True, 0).write
+    raft.set_time(net.now + 2 * ELECTION)
+    raft.step(net.message(VOTE, 3, index=4, log_term=2), 3)
+    disk.write(raft.ready(True, 0))
+    assert (disk.term, disk.vote) == (3, 3)
+    assert disk.log.slice(1, disk.log.last_index + 1) == leaders_log.slice(1, 3)
+
+
 # ------------------------------------------------------------------ what ends with a term, or begins with a commit
 
 

@@ -17,6 +17,7 @@ import pytest
 import disk_states
 from raftplug import core, errors
 from raftplug._base.constants import TRANSITION
+from raftplug.storage import files as files_module
 from raftplug.storage import row_reader
 from raftplug.storage.files import Files
 from raftplug.storage.interface import Write
@@ -26,6 +27,8 @@ from raftplug.storage.records import RecordStorage
 from raftplug.storage.rows import Delete, Put
 from raftplug.testing.simulation.files import RecordedFiles
 from support.small_disks import PLENTY, SmallDisks
+
+MB = 1 << 20
 
 
 @pytest.fixture
@@ -221,6 +224,60 @@ def test_garbage_collection_waits_for_enough_disk_space_to_copy_the_live_rows(tm
         for _ in range(400):
             opened.apply([Put("log", "g", 0, bytes(100_000))])
     assert not oldest.exists()
+
+
+@contextlib.contextmanager
+def on_a_small_disk(directory: Path, size: int):
+    """Yield a new journal, and a function that returns the bytes that its files take."""
+    descriptor = os.open(directory, os.O_RDONLY)
+    with SmallDisks(directory.parent) as disks, contextlib.closing(made(Files(descriptor))) as opened:
+        os.close(descriptor)
+        disks.leave(directory.name, size)
+        yield opened, lambda: disks.used(directory.name)
+
+
+@pytest.mark.parametrize(("free", "is_short"), [(269 * MB, True), (273 * MB, False)])
+def test_space_is_short_below_one_and_a_half_times_the_live_rows_plus_256_mib(tmp_path, free, is_short):
+    with on_a_small_disk(tmp_path, free + 20 * MB) as (opened, _):  # The record gets two files of 10 MiB.
+        opened.apply([Put("log", "g", number, bytes(MB)) for number in range(10)])
+        assert (opened.scarce_bytes is not None) == is_short
+
+
+@pytest.mark.slow
+def test_large_and_small_transactions_in_turn_use_both_files_of_a_pair_while_space_is_short(tmp_path):
+    with on_a_small_disk(tmp_path, 250 * MB) as (opened, used):
+        for number in range(160):
+            opened.apply([Put("piece", "g", number, bytes(MB // 2))])
+            opened.apply([Put("log", "g", number, b"entry")])
+        assert used() < 1.5 * 80 * MB
+
+
+@pytest.mark.slow
+def test_dead_entries_behind_a_quiet_groups_rows_leave_space_for_its_next_snapshot(tmp_path):
+    """A snapshot of 100 MB and 80 MB of log lie on the disk that sizing.md asks for.  The next one needs 118 MB."""
+    with on_a_small_disk(tmp_path, 500 * MB) as (opened, used):
+        for number in range(180):
+            opened.apply([Put("piece", "quiet", number, bytes(MB))])
+        for number in range(1, 300):
+            opened.apply([Put("log", "busy", number, bytes(MB)), Delete("log", "busy", 0, number - 1)])
+            opened._files.wait_for_removal()
+            assert 500 * MB - used() > 118 * MB
+        for number in range(180):
+            assert opened.get("piece", "quiet", number) == bytes(MB)
+
+
+@pytest.mark.slow
+def test_snapshot_waits_for_the_removal_of_obsolete_files_instead_of_being_refused(tmp_path, monkeypatch):
+    may_remove, remove, wait = threading.Event(), files_module._remove, Files.wait_for_removal
+    monkeypatch.setattr(files_module, "_remove", lambda *arguments: (may_remove.wait(60), remove(*arguments)))
+    monkeypatch.setattr(Files, "wait_for_removal", lambda files: (may_remove.set(), wait(files)))
+    with on_a_small_disk(tmp_path, 60 * MB) as (opened, used):
+        for number in range(40):
+            opened.apply([Put("piece", "g", number, bytes(MB))])
+        opened.apply([Delete("piece", "g", 0, 39)])
+        assert used() > 40 * MB
+        opened.require_room(40 * MB)
+        assert used() < 20 * MB
 
 
 def test_mend_removes_bytes_appended_to_the_format_file(tmp_path: Path) -> None:

@@ -10,7 +10,7 @@ from collections import Counter
 from pathlib import Path
 
 SHARED_MEMORY = "/dev/shm"
-NEEDED_BYTES = 1 << 30  # One seed of full_disks.py writes over 150 MB.  A container has 64 MB by default.
+NEEDED_BYTES = 2 << 30  # One seed of full_disks.py takes up to 1.3 GB.  A container has 64 MB by default.
 
 
 def _directory_in_memory():

@@ -25,6 +25,7 @@ from raftplug._base.constants import (
     APPEND_RESPONSE,
     DIGESTS,
     FOLLOWER,
+    HIGHEST,
     HOLD,
     LEADER,
     LINEARIZABLE,
@@ -83,6 +84,7 @@ if not cython.compiled:
     from raftplug.replica.requests.reads import Reads
     from raftplug.replica.requests.waits import Waits
     from raftplug.replica.skips import Skips
+    from raftplug.replica.snapshots.backpressure import Backpressure
     from raftplug.replica.snapshots.compaction import Compaction
     from raftplug.replica.snapshots.install import Installer
     from raftplug.replica.snapshots.snapshots import Snapshots
@@ -164,6 +166,7 @@ class Driver:
     waits: Waits = cython.declare(object, visibility="public")
     installer: Installer = cython.declare(object, visibility="public")
     compaction: Compaction = cython.declare(object, visibility="public")
+    backpressure: Backpressure = cython.declare(object, visibility="public")
     execution: Execution = cython.declare(Execution, visibility="public")
     requests: Requests = cython.declare(Requests, visibility="public")
     replay: Replay = cython.declare(object, visibility="public")
@@ -175,6 +178,8 @@ class Driver:
     inspect: Callable[[], DriverView] = cython.declare(object, visibility="public")
     # Whether there may be snapshot pieces to write or delete.  Fast turns check for them only while this is set.
     _may_have_pieces: cython.bint
+    _scarce_bytes: Callable[[], int | None]
+    _withholds: cython.bint  # Whether the last turn left entries unwritten, because disk space is short.
     _has_news: cython.bint  # See `take_news`.
     _on_event: Callable[..., None]
     _nonce_of: Callable[[Id], int]
@@ -199,6 +204,8 @@ class Driver:
         self.leader = None
         self.turns = 0
         self._may_have_pieces = True
+        self._scarce_bytes = environment.scarce_bytes
+        self._withholds = False
         self._has_news = False
         self.send = environment.send
         self.clock = environment.clock
@@ -395,7 +402,11 @@ class Driver:
         else:
             self._housekeep(now)
         self.pass_time()
-        ready: Ready = raft.ready(may_write)
+        write_up_to: cython.longlong = HIGHEST
+        if may_write and self._scarce_bytes() is not None:
+            write_up_to = self.backpressure.turn(now)
+        ready: Ready = raft.ready(may_write, write_up_to)
+        self._withholds = write_up_to < raft.log.last_index
         self._round_end = raft.log.last_index
         if ready.truncated:
             self.states.note_truncated(ready.truncated)
@@ -600,6 +611,8 @@ class Driver:
         if raft.writing:
             raft.persisted()
         if not self._writes_more_than_entries:
+            if self._withholds:
+                return True
             # The write contained no snapshot or repair data.  A follower needs another turn to acknowledge its entries.
             # A leader sent its entries before writing them, so it needs a turn in only two cases: this write completed
             # a quorum, or the group has witnesses (voters without a state machine), which get only durable entries.
@@ -657,10 +670,12 @@ class Driver:
             )
         reads_due: cython.longlong = self.reads.expires_at
         waits_due: cython.longlong = self.waits.expires_at
+        withheld_due: cython.longlong = self.backpressure.deadline() if self._withholds else NEVER
         return min(
             self.proposals.expires_at,
             reads_due,
             waits_due,
+            withheld_due,
             self.notices.due_at,
             self._housekeeping_due,
         )

@@ -5,9 +5,9 @@ dead when a snapshot allows the log to be deleted.  But a few live rows, such as
 the removal of the oldest pair, and thus of all later pairs.  So each transaction also rewrites some live rows from the
 oldest pair, until none remain there.  The work per transaction is bounded, so no commit is delayed for long.
 
-Cleaning runs for one of two reasons.  The files may be *wasteful*: more than twice as large as the live rows.  Or
-specific pairs are being *reclaimed*, because they contain erased data, corruption, or the pieces of a snapshot that did
-not fit on the disk.
+Cleaning runs for one of three reasons.  The files may be *wasteful*: more than twice as large as the live rows.  They
+may *crowd* the disk: their dead bytes rival the free space, which the next snapshot needs.  Or specific pairs are being
+*reclaimed*, because they contain erased data, corruption, or the pieces of a snapshot that did not fit on the disk.
 
 The cleaner only chooses the rows.  `Journal` writes them, and `Pairs` removes the files.
 """
@@ -32,6 +32,10 @@ _WASTE_FACTOR: Final = 2  # The files may be this many times as large as the liv
 _URGENT_WASTE_FACTOR: Final = 4  # The same, while a snapshot is being deleted.
 _SPARE_PAIRS: Final = 3  # This many extra pairs are allowed on top of the waste factor.
 _MOVED_BYTES: Final = 128 << 10  # Bytes of live rows copied per transaction; a large transaction copies more.
+# While the files crowd the disk, this many bytes are copied for each new byte, in records of a limited size.  The files
+# then settle at 1.25 times the live rows.  Larger records would leave much of the new files unused.
+_CROWDED_RATE: Final = 4
+_CROWDED_MOVED_BYTES: Final = 1 << 20
 _EXAMINED_ROWS: Final = 1000  # Rows of the oldest pair, live or dead, that are examined per transaction.
 _COPY_PROBE: Final = FILE_NAME + ".copy"  # Differs from the probe file of `Pairs`, which another thread may be using.
 
@@ -48,6 +52,10 @@ class _Shortage(NamedTuple):
 def deletes_pieces(change: Put | Delete) -> bool:
     """Return whether a change deletes pieces of a snapshot."""
     return isinstance(change, Delete) and change.table == "piece"
+
+
+def _bytes_of(transaction: Sequence[Put | Delete]) -> int:
+    return sum(len(change.value) for change in transaction if isinstance(change, Put))
 
 
 class Cleaner:
@@ -70,11 +78,31 @@ class Cleaner:
 
     def is_wasteful(self, factor: int = _WASTE_FACTOR) -> bool:
         """Return whether the files are over `factor` times the size of the live rows.  Obsolete pairs do not count."""
+        return self._size() > factor * self._index.live + self._spare_bytes()
+
+    def is_crowding(self) -> bool:
+        """Return whether disk space is short, and the files have about as many dead bytes as the disk has free ones.
+
+        That happens if a busy group's deleted entries lie behind the live rows of a quieter group.
+        """
+        free = self._pairs.scarce_bytes
+        if free is None:
+            return False
+        # The files grow by this much before a copy of all live rows has freed anything.  So begin that much earlier,
+        # and do not begin for less.
+        lag = self._index.live // _CROWDED_RATE + self._spare_bytes()
+        return self._size() - self._index.live > max(free - lag, lag)
+
+    def extra_transactions(self, transaction: Sequence[Put | Delete]) -> int:
+        """Return how many empty transactions should follow this one, so that cleaning outpaces the writes."""
+        return _CROWDED_RATE * _bytes_of(transaction) // _CROWDED_MOVED_BYTES if self.is_crowding() else 0
+
+    def _size(self) -> int:
         pairs = self._pairs
-        size = pairs.total_bytes
-        for pair in range(pairs.oldest_on_disk, pairs.oldest):
-            size -= 2 * pairs.file_bytes(pair)
-        return size > factor * self._index.live + 2 * _SPARE_PAIRS * pairs.lanes[0].size
+        return pairs.total_bytes - sum(2 * pairs.file_bytes(pair) for pair in range(pairs.oldest_on_disk, pairs.oldest))
+
+    def _spare_bytes(self) -> int:
+        return 2 * _SPARE_PAIRS * self._pairs.lanes[0].size
 
     def rows_to_move(self, transaction: Sequence[Put | Delete], last_sequence: int) -> tuple[list[Put], int]:
         """Return live rows to rewrite along with a transaction, and the oldest pair needed once they are durable.
@@ -91,7 +119,9 @@ class Cleaner:
                 return [], pairs.oldest
             self.copying = self._live_rows(pairs.oldest, last_sequence)
         # The budget grows with the transaction, so that cleaning keeps up with any rate of writes.
-        budget = _MOVED_BYTES + 2 * sum(len(change.value) for change in transaction if isinstance(change, Put))
+        budget = _MOVED_BYTES + 2 * _bytes_of(transaction)
+        if self.is_crowding():
+            budget = min(budget, _CROWDED_MOVED_BYTES) if transaction else _CROWDED_MOVED_BYTES
         moved: list[Put] = []
         for examined, row in enumerate(self.copying):
             if row is not None:
@@ -114,7 +144,7 @@ class Cleaner:
         if reclaims and pairs.oldest > min(self.reclaim_through, pairs.current - 1):
             self.reclaim_through = 0
             reclaims = False
-        if not reclaims and not self.is_wasteful():
+        if not (reclaims or self.is_wasteful() or self.is_crowding()):
             return False
         # Postpone copying while a snapshot is being deleted: the oldest rows are about to become dead anyway.
         if any(map(deletes_pieces, transaction)) and not self.is_wasteful(_URGENT_WASTE_FACTOR):

@@ -149,6 +149,11 @@ class Files:
         self._removed = self.beside(partial(_remove, names, self._directory))
         return True
 
+    def wait_for_removal(self) -> None:
+        """Wait until the files of the last `remove_beside` are gone.  No lock is needed."""
+        if self._removed is not None:
+            self._removed.result()
+
     def sync_names(self) -> None:
         """Wait until created, renamed and removed names are on the disk."""
         sync_all(self._directory)

@@ -48,6 +48,8 @@ from raftplug.storage.segment import BLOCK, RECORD_BYTES, TABLE, Header, Record,
 _REMOVED_PAIRS: Final = 2  # The most obsolete pairs to remove per transaction.
 _EARLY_REMOVAL_BYTES: Final = 4 << 20  # Remove pairs without large rows immediately if that frees more than this.
 _BOOKMARKED_BYTES: Final = 64 << 20  # A smaller journal gets no bookmark: startup reads and checks all of it.
+# While space is short, a record this large avoids a lane that is ahead of the other by twice as much.
+_BALANCED_BYTES: Final = 256 << 10
 _stamp = partial(tuple.__new__, Stamp)  # Faster than `Stamp(...)`; every transaction creates one.
 _record = partial(tuple.__new__, Record)
 
@@ -207,6 +209,9 @@ class Journal(Transactional):
     def require_room(self, size: int) -> None:
         free = self._files.free() + self._pairs.unused_bytes()
         if free < size + LOG_ROOM_BYTES:
+            self._remove_obsolete_now()  # The files of the snapshot before last may not be gone yet.
+            free = self._files.free() + self._pairs.unused_bytes()
+        if free < size + LOG_ROOM_BYTES:
             # A snapshot that does not fit is abandoned, so free the files that hold its pieces.
             if self._last_pair_with_pieces:
                 self._cleaner.reclaim_through = self._last_pair_with_pieces
@@ -227,6 +232,15 @@ class Journal(Transactional):
             raise
         finally:
             self._room_to_leave = 0
+        if self._cleaner.copying is not None:
+            with contextlib.suppress(DiskFull):  # The transaction itself is durable.
+                self._copy_more(self._cleaner.extra_transactions(changes))
+
+    def _copy_more(self, transactions: int) -> None:
+        """Continue the cleaner's copy of the oldest pair, in up to this many transactions without other changes."""
+        for _ in range(transactions):
+            if self._cleaner.copying is not None:
+                self._apply(())
 
     def _apply(self, changes: Sequence[Put | Delete]) -> None:
         """Write a transaction together with the rows that the cleaner moves, then remove the files that this frees."""
@@ -256,6 +270,8 @@ class Journal(Transactional):
             else:
                 self._remove_some_obsolete()
         self.is_reclaiming = cleaner.reclaim_through > 0
+        pairs.measure_space()
+        self.scarce_bytes = pairs.scarce_bytes
 
     def _repeat_snapshot_rows(self, changes: Sequence[Put | Delete]) -> None:
         """If the last record describes a snapshot, write its small rows (such as the state) again, to the other file.
@@ -282,6 +298,8 @@ class Journal(Transactional):
             with contextlib.suppress(DiskFull):  # Space may be free again by the time the pair is needed.
                 pairs.wait_for_next()
         body, places = core.encode_changes(changes, TABLE)
+        if len(body) >= _BALANCED_BYTES and pairs.scarce_bytes is not None:
+            self._skip_fuller_lane()
 
         sequence, lane, start, header = self._next_position()
         needed = start + written_bytes(start, len(body)) + reserve
@@ -307,6 +325,16 @@ class Journal(Transactional):
         self._last = _record((sequence, stamp, checksum, start, end))
         pairs.ends[lane] = end
         pairs.first_sequence.setdefault(pairs.current, sequence)
+
+    def _skip_fuller_lane(self) -> None:
+        """Write an empty record if the next record would otherwise go into a lane that is much fuller than the other.
+
+        A pair is full once either lane is.  So large and small records in turn would leave half of each pair unused.
+        """
+        _, lane, _, _ = self._next_position()
+        ends = self._pairs.ends
+        if ends[lane] - ends[1 - lane] > 2 * _BALANCED_BYTES:
+            self._append((), self._pairs.reserve_bytes)
 
     def _next_position(self) -> tuple[int, int, int, Header]:
         """Return the next record's sequence number, lane (which of the two files), offset, and that file's header."""
@@ -353,7 +381,7 @@ class Journal(Transactional):
         last = self._last
         if core.Tail is None or pairs.pending is not None or pairs.oldest_on_disk != last.stamp.oldest:
             return None
-        if cleaner.copying is not None or cleaner.reclaim_through or cleaner.is_wasteful():
+        if cleaner.copying is not None or cleaner.reclaim_through or cleaner.is_wasteful() or cleaner.is_crowding():
             return None
         self._tail_name = group.encode()
         state_hash = self._index.hash_of(TABLE["state"], self._tail_name)
@@ -458,7 +486,12 @@ class Journal(Transactional):
         if self._pairs.skip_dead():
             self._cleaner.abandon_copy()  # The pair that was being copied is among the dead pairs.
             self._append((), reserve=0)  # A pair may be removed only after a durable record stops listing it.
+        self._remove_obsolete_now()
+
+    def _remove_obsolete_now(self) -> None:
+        """Remove the pairs that the last record no longer lists, and wait for any removal in the background too."""
         self._pairs.remove_before(self._last.stamp.oldest, wait=True)
+        self._files.wait_for_removal()
 
     def _release_deleted_snapshot(self) -> None:
         """After a snapshot is deleted, remove old pairs that hold no log or snapshot rows any more.

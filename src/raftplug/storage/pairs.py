@@ -36,6 +36,10 @@ LINK_BYTES: Final = 3 * BLOCK
 """Reserved at the very end of each file, for the empty record that announces the next pair."""
 LOG_ROOM_BYTES: Final = 1 << 20
 """The disk space that snapshots and row copying leave free for the log: enough for two minimum-size pairs."""
+# Space is short if less is free than the live rows times this factor, plus this margin.  The next snapshots are seldom
+# larger than the live rows.  The margin covers the entries that may be in flight, and the two files for their record.
+_SHORT_FACTOR: Final = 1.5
+_SHORT_BYTES: Final = 256 << 20
 _PROBE: Final = FILE_NAME + ".room"
 
 
@@ -65,6 +69,7 @@ class Pairs:
         ends: where the last record ends in each file of the current pair.
         pending: the pair that is being created, if there is one.  The other attributes do not include it yet.
         reserve_bytes: the space that an ordinary record must leave free at the end of its file.
+        scarce_bytes: the free disk space as of `measure_space`, if it is short; None if it is ample.
     """
 
     def __init__(self, files: Files, opened: Opened, where: str, entropy: Callable[[int], bytes]) -> None:
@@ -84,6 +89,8 @@ class Pairs:
         self.ends = opened.ends
         self.pending: _PendingPair | None = None
         self.reserve_bytes = LINK_BYTES + _VOTE_BYTES
+        self.scarce_bytes: int | None = None
+        self._measured_pairs = (0, 0)  # `oldest_on_disk` and `newest` when `scarce_bytes` was set.
 
     @staticmethod
     def create_first(files: Files, entropy: Callable[[int], bytes]) -> None:
@@ -106,6 +113,14 @@ class Pairs:
         if self.newest > self.current:
             unused += self.file_bytes(self.newest)
         return unused
+
+    def measure_space(self) -> None:
+        """Update `scarce_bytes` if pairs were created or removed since the last call, which is often enough."""
+        if self._measured_pairs != (self.oldest_on_disk, self.newest):
+            self._measured_pairs = (self.oldest_on_disk, self.newest)
+            with contextlib.suppress(OSError):
+                free = self._files.free()
+                self.scarce_bytes = free if free < _SHORT_FACTOR * self._index.live + _SHORT_BYTES else None
 
     def disk_has_room(self, size: int, probe: str) -> bool:
         """Return whether `size` bytes are free.  Briefly creates the file `probe`, since only that reveals a quota."""

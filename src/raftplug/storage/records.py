@@ -333,6 +333,7 @@ class RecordStorage(Storage):
         if self.is_reclaiming:
             self._advance_erasures()
         self.is_reclaiming = self._rows.is_reclaiming
+        self.scarce_bytes = self._rows.scarce_bytes
 
     def _plan(self, write: Write, changes: list[Put | Delete]) -> State:
         """Add the changes for a write of any kind to `changes`, and return the group's resulting state."""

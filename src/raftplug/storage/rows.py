@@ -65,6 +65,9 @@ class Transactional(ABC):
     is_reclaiming = False
     """See `Storage.is_reclaiming`."""
 
+    scarce_bytes: int | None = None
+    """See `Storage.scarce_bytes`."""
+
     @abstractmethod
     def names(self, table: str) -> list[str]:
         """Return every name that has a row with number 0 in `table`, sorted."""

@@ -212,6 +212,7 @@ class SnapshotBuilder:
         ready: the pieces for the next write.
         is_complete: whether no more pieces follow those in `ready`.
         paused_until: when the next step is due, in µs; 0 if it is due now.
+        is_awaited: whether entries have had to wait for this snapshot, so that its steps should not pause.
     """
 
     def __init__(
@@ -232,6 +233,7 @@ class SnapshotBuilder:
         self.ready: list[Piece] = []
         self.is_complete = False
         self.paused_until = 0
+        self.is_awaited = False
 
     def next(self) -> Piece | None:
         """Return the next piece, or None after the last one.  Exceptions from the state machine propagate."""

@@ -233,4 +233,30 @@ MUTANTS = (
         "self._timeout_us",
         tests=("tests/replica/test_slow_links.py::test_a_download_backs_off_while_nothing_arrives",),
     ),
+    Mutant(
+        "writes outrun the snapshot on a short disk",
+        "replica/driver.py",
+        "Driver.turn",
+        "self.backpressure.turn(now)",
+        "HIGHEST",
+        tests=("tests/proof/test_full_disks.py::test_a_state_that_fits_keeps_accepting_writes_during_a_burst[3]",),
+    ),
+    Mutant(
+        "a snapshot that hangs stops the writes on a short disk",
+        "replica/snapshots/backpressure.py",
+        "Backpressure.turn",
+        "self._trickle_after = raft.stable",
+        "pass",
+        tests=(
+            "tests/replica/snapshots/test_backpressure.py::test_writes_continue_without_an_election_while_all_snapshots_hang[python]",
+        ),
+    ),
+    Mutant(
+        "entries that wait for disk space count as written",
+        "core/raft.py",
+        "Raft.ready",
+        "self._writing_last = self._submitted = last",
+        "self._writing_last, self._submitted = self.log.last_index, last",
+        faults=("short_disk", "node_burst", "crash", "restart_all"),
+    ),
 )

@@ -4,6 +4,7 @@ snapshots.py       tracks the snapshots on this disk, and the processes that dow
 compaction.py      takes snapshots of this replica's state, and then compacts the log
 policy.py          decides how much log growth triggers a snapshot, and how much log is retained afterwards
 snapshot_steps.py  serializes a snapshot in short steps, so that entries can be applied in between
+backpressure.py    slows the log's growth while disk space is short, so that a snapshot can finish
 retry.py           paces retries after the state machine has failed to create a snapshot
 shortage.py        paces retries after a snapshot did not fit on the disk
 install.py         downloads another member's snapshot, and passes it to the state machine

@@ -4,6 +4,7 @@ The state machine returns its captured state as an iterator of bytes, and each *
 compete with entries for the interpreter.  An idle group runs them back to back.  A busy group pauses between steps, but
 the snapshot must also finish before the log has grown much.  So each applied entry adds to a *debt* of snapshot bytes,
 which cuts the pause short and lengthens the next step.  Small but slow entries lengthen it by the time that they took.
+A step pays off only so much debt, so a burst can still outrun it.  `backpressure` prevents that if disk space is short.
 
 A step runs as a job on the event loop's executor, so a step that blocks does not delay heartbeats.  It is not a state
 machine job, so entries are applied in the meantime.  A slow iterator is moved to a dedicated thread.
@@ -37,6 +38,11 @@ _OBJECTS_PAUSE_US: Final = 1_000  # The pause for a state of Python objects, whe
 _BUSY_US: Final = 50_000  # How long a group counts as busy after an entry.
 
 
+def debt_factor(is_on_disk: bool) -> int:
+    """Return how many bytes of a snapshot should be serialized for each byte of entries that is logged meanwhile."""
+    return _DEBT_FACTOR_ON_DISK if is_on_disk else _DEBT_FACTOR
+
+
 class SnapshotSteps:
     """Paces one replica's snapshot steps: at full speed in an idle group, in proportion to log growth in a busy one.
 
@@ -50,7 +56,7 @@ class SnapshotSteps:
     """
 
     def __init__(self, context: Context, is_on_disk: bool = False, has_objects: bool = False) -> None:
-        self._debt_factor = _DEBT_FACTOR_ON_DISK if is_on_disk else _DEBT_FACTOR
+        self._debt_factor = debt_factor(is_on_disk)
         self._pause_us = _OBJECTS_PAUSE_US if has_objects else _PAUSE_US
         self.is_running = False
         self._context = context
@@ -106,12 +112,14 @@ class SnapshotSteps:
             entries_us: the total time spent applying entries so far.
         """
         pace = self._pace
-        debt = min(self._debt(making, applied), _CATCH_UP_BYTES)
+        # While disk space is short, keep each write small.  Large records leave much of the journal's files unused.
+        most_bytes = _CATCH_UP_BYTES if self._context.environment.scarce_bytes() is None else _STEP_BYTES
+        debt = min(self._debt(making, applied), most_bytes)
         debt_us = 0
         if debt:
             debt_us = entries_us - self._entries_us
             self._busy_until = self._raft.now + _BUSY_US
-        is_busy = self._raft.now < self._busy_until and not self.is_urgent
+        is_busy = self._raft.now < self._busy_until and not (self.is_urgent or making.is_awaited)
         budget_us = short_budget_us(self._context.settings)
         if self.is_urgent:
             budget_us = max(budget_us, _CATCH_UP_US)
@@ -126,7 +134,7 @@ class SnapshotSteps:
             def is_over() -> bool:
                 took_us = pace.did() - began
                 size = making.taken - taken_before
-                if size < debt or (took_us < debt_us and size < _CATCH_UP_BYTES):
+                if size < debt or (took_us < debt_us and size < most_bytes):
                     return bool(took_us >= _CATCH_UP_US)
                 return bool(size >= _STEP_BYTES or took_us >= budget_us)
 

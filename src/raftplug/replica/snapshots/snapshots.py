@@ -154,8 +154,7 @@ class Snapshots:
     def report_damage(self, snapshot: StoredSnapshot, text: str) -> None:
         """Handle an unreadable snapshot: have it replaced if it is current, or delete it if it is the previous one."""
         if self._previous is not None and snapshot.slot == self._previous.slot:
-            self.discard(snapshot.slot, snapshot.count)
-            self._previous = None
+            self.discard_previous()
         elif self.current is not None and snapshot.slot == self.current.slot and not self.is_damaged:
             self.is_damaged = True
             self.on_damage(f"the stored snapshot at {snapshot.index} is damaged: {text}")
@@ -279,6 +278,12 @@ class Snapshots:
         if self._previous is not None and self._retained_until(self._previous) < silent_since + self._retain_us:
             self._requested_at.pop(self._previous.slot, None)
 
+    def discard_previous(self) -> None:
+        """Delete the previous snapshot, if there is one, even if it is being downloaded."""
+        if self._previous is not None:
+            self.discard(self._previous.slot, self._previous.count)
+            self._previous = None
+
     def may_make(self, now: int) -> bool:
         """Return whether a new snapshot may start.
 
@@ -320,8 +325,7 @@ class Snapshots:
         if self.making is not None and now >= self.making.paused_until:
             self.making.paused_until = 0
         if self._previous is not None and not self._is_fetched(self._previous, now):
-            self.discard(self._previous.slot, self._previous.count)
-            self._previous = None
+            self.discard_previous()
 
     def deadline(self) -> int:
         """Return when the next delay ends or an unused snapshot expires, so that `tick` must be called, µs."""
@@ -344,9 +348,16 @@ class Snapshots:
         making = self.making
         return bool(self._garbage or (making is not None and (making.ready or making.is_complete)))
 
-    def part(self) -> SnapshotWrites:
-        """Remove and return the pieces that the next disk write should store and delete."""
+    def part(self, is_space_short: bool = False) -> SnapshotWrites:
+        """Remove and return the pieces that the next disk write should store and delete.
+
+        If `is_space_short`, all obsolete pieces are deleted before new ones are stored, which may need their space.
+        """
         part = SnapshotWrites()
+        if self._garbage and is_space_short:
+            part.discard += self._garbage
+            self._garbage.clear()
+            return part
         if self._garbage:
             slot, low, high = self._garbage.popleft()
             # Delete a limited number of pieces at a time, starting with the last.  After a crash, the storage infers

@@ -137,6 +137,9 @@ class RecordedFiles(Files):
             self.remove(name)
         return True
 
+    def wait_for_removal(self) -> None:
+        """Do nothing, since `remove_beside` has removed the files already."""
+
     def sync_names(self) -> None:
         self._call("sync_names")
         self._durable = dict(self._names)

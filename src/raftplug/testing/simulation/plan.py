@@ -56,6 +56,7 @@ _ALARMS_SHARE = 0.25
 _REST_SHARE = 0.75
 _LOST_TERM_SHARE = 0.03
 _STALE_TAIL_SHARE = 0.05
+_SHORT_DISK_SHARE = 0.05
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,7 +132,7 @@ def draw(seed: int, chance: random.Random, nodes: int, operations: int, faults: 
     alone = (leases or (theme, limits) in LONG) and chance.random() < 0.7
     if alone:
         density, theme = 0.05, () if leases else theme
-    elsewhere = THEMED.union(LEASED, TIMED, PARKED, RESTING, ["lost_term", "stale_tail"])
+    elsewhere = THEMED.union(LEASED, TIMED, PARKED, RESTING, ["lost_term", "stale_tail", "short_disk"])
     # Each fault has its own generator, so that a new kind of fault changes only the seeds that have it.
     drawn = [name for name in FAULTS if random.Random(f"{seed} {name}").random() < density]
     chosen = [name for name in FAULTS if (name in drawn and name not in elsewhere) or name in theme]
@@ -147,6 +148,8 @@ def draw(seed: int, chance: random.Random, nodes: int, operations: int, faults: 
         chosen.append("lost_term")
     if random.Random(f"{seed} stale_tail").random() < _STALE_TAIL_SHARE:
         chosen.append("stale_tail")
+    if random.Random(f"{seed} short_disk").random() < _SHORT_DISK_SHARE:
+        chosen.append("short_disk")
     may = frozenset(chosen if faults is None else faults)
     needs_repair = "rotten_follower" in may or "lost_term" in may
     # `strict_outcomes` requires protocol 3 on all nodes.
@@ -166,7 +169,8 @@ def draw(seed: int, chance: random.Random, nodes: int, operations: int, faults: 
         "snapshot_piece_bytes": chance.choice((60, 500, 65536)),
         "snapshot_window_bytes": chance.choice((1, 300, 65536)),
         **limits,
-        "max_uncommitted_bytes": 2_000 if "little_room" in may else 64 << 20,
+        # On a short disk, this setting also determines how many entries are written at a time.
+        "max_uncommitted_bytes": 2_000 if "little_room" in may else 10_000 if "short_disk" in may else 64 << 20,
         "strict_outcomes": int(may_be_strict and random.Random(f"{seed} strict").random() < 0.15),
         # After a fault has changed a leader's state, no code can reproduce the outcome checksums that it logged.
         "accept_changed_outcomes": int("diverge" in may),
