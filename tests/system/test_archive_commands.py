@@ -230,6 +230,13 @@ def test_prune_keeps_the_archive_file_that_ends_at_the_backup_index(tmp_path):
     assert last.exists() and not older.exists()
 
 
+@pytest.mark.parametrize(("index", "text"), [(5, "0 files"), (15, "1 file"), (25, "2 files")])
+def test_prune_counts_the_deleted_files_in_correct_english(tmp_path, index, text):
+    History().archive(tmp_path, (1, 10), (11, 20), (21, 30))
+    done = succeeded(run("prune", History().backup(tmp_path / "backup", index), "--archive", tmp_path))
+    assert f"deleted {text} with" in done.stdout
+
+
 @pytest.mark.parametrize("first", [21, 22])
 def test_prune_warns_of_a_gap_between_the_backup_and_the_archive(tmp_path, first):
     History().archive(tmp_path, (first, 40))

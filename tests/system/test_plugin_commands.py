@@ -16,6 +16,7 @@ from click.testing import CliRunner
 from raftplug.cli import main
 from raftplug.cli.new_plugin import KINDS
 from raftplug.plugins import Plugins
+from raftplug.testing.kits import Check
 from raftplug.urls import scheme_of
 from support.processes import installed, path_with, raftplug
 
@@ -177,6 +178,20 @@ def test_check_runs_a_service_with_the_state_machine_of_its_entry_point(argument
     )
     result = CliRunner().invoke(main, ["plugins", "check", "shop", *arguments])
     assert (result.exit_code, used) == (0, expected)
+
+
+def test_check_of_a_plugin_that_is_not_installed_suggests_installing_it_beside_a_similar_name() -> None:
+    result = CliRunner().invoke(main, ["plugins", "check", "raftplug-kvx"])
+    assert "did you mean 'raftplug-kv'? (to check a new plugin, install it with pip first)" in result.output
+
+
+def test_check_rewords_a_name_in_the_table_and_keeps_it_in_json(monkeypatch) -> None:
+    name = "a tick makes progress, 1,000 things at most"
+    monkeypatch.setattr("raftplug.cli.plugins._machine_checks", lambda *_: [Check(name, lambda: None)])
+    command = ["plugins", "check", "--machine", "kv"]
+    table = CliRunner().invoke(main, command).output
+    assert "tick expires due items, at most 1,000 per call" in table and "things" not in table
+    assert json.loads(CliRunner().invoke(main, [*command, "--json"]).output)["checks"][0]["check"] == name
 
 
 def test_check_of_an_unknown_plugin_lists_the_installed_plugins() -> None:

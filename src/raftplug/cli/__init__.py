@@ -7,6 +7,7 @@ The supporting modules are:
 - `result_stream`: keeps whatever plugins print out of standard output.
 - `config`: reads options from the configuration file and the environment.  The `config` command is in `config_check`.
 - `repeated`: warns when a single-valued option is given more than once.
+- `check_titles`: words the checks of `plugins check` for the terminal.
 - `hints`: adds advice to errors.
 - `systemd`: implements sd_notify.
 - `group_choice`: picks the group when a command is run without --group.

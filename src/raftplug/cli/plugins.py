@@ -19,6 +19,7 @@ from raftplug._machine.adapters import subject_of
 from raftplug._util.faults import located
 from raftplug._util.libraries import OWN_CODE_RULE, own_packages
 from raftplug.cli import new_plugin, options, output
+from raftplug.cli.check_titles import title
 from raftplug.errors import InvalidArgument, RaftplugError
 from raftplug.plugins import Plugins, default
 from raftplug.urls import scheme_of
@@ -67,7 +68,7 @@ def _say_lines(text: str) -> None:
 
 def _print_checks(rows: list[list[str]]) -> None:
     """Print the table of checks.  Multi-line reasons do not fit in a cell, so they are printed below the table."""
-    cells = [[*row, "see below" if "\n" in why else why] for *row, why in rows]
+    cells = [[part, title(check), result, "see below" if "\n" in why else why] for part, check, result, why in rows]
     output.table(("part", "check", "result", "why"), cells)
     for part, *_, why in rows:
         if "\n" in why:
@@ -78,7 +79,7 @@ def _print_verdict(rows: list[list[str]]) -> None:
     """Repeat the failures and warnings at the end, so that they are not overlooked in a long table."""
     from raftplug.testing.kits import FAILED, WARNING
 
-    warnings = [(check, why) for _, check, _, why in rows if why.startswith(WARNING)]
+    warnings = [(title(check), why) for _, check, _, why in rows if why.startswith(WARNING)]
     if warnings:
         text = f"warning: see the rows above for {', '.join(check for check, _ in warnings)}"
         if any("@raftplug.replicated" in why for _, why in warnings):
@@ -160,7 +161,9 @@ def check(
     if name not in listing:
         near = get_close_matches(name, listing, 1)
         known = f"did you mean {near[0]!r}?" if near else f"installed: {', '.join(listing)}"
-        raise InvalidArgument(f"there is no plugin {name!r}: {known}")
+        raise InvalidArgument(
+            f"there is no plugin {name!r}: {known} (to check a new plugin, install it with pip first)"
+        )
     # A package's second and later entry points are listed as PACKAGE:ENTRY_POINT.
     first, later = listing[name], [plugin for listed, plugin in listing.items() if listed.startswith(f"{name}:")]
     chosen = _machine_options(machine_option, machine, [first, *later])
@@ -271,9 +274,9 @@ def _run(part: str, make: Callable[[], list[Check] | str] | str) -> Iterator[lis
         return
     for outcome in run(checks):
         if outcome.result == FAILED:  # Report it now: the table comes last, and further checks may take minutes.
-            output.note(f"{part}: {outcome.check}: failed: {outcome.why}")
+            output.note(f"{part}: {title(outcome.check)}: failed: {outcome.why}")
         elif outcome.why.startswith(WARNING):
-            output.note(f"{part}: {outcome.check}: {outcome.why}")
+            output.note(f"{part}: {title(outcome.check)}: {outcome.why}")
         yield [part, *outcome]
 
 

@@ -73,8 +73,9 @@ def command(files: tuple[str, ...], directories: tuple[str, ...], id: Id | None,
         output.emit_json({"groups": rows})
     else:
         for row in rows:
-            line = "group {group}: deleted {files:,} files with {bytes:,} bytes before entry {before}"
-            output.say(line.format_map(row))
+            files_text = "1 file" if row["files"] == 1 else f"{row['files']:,} files"
+            line = "group {group}: deleted {files_text} with {bytes:,} bytes before entry {before}"
+            output.say(line.format(files_text=files_text, **row))
 
 
 def _groups_in(file: str, reader: ArchiveReader) -> Iterator[_Kept]:
