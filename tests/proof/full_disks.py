@@ -312,10 +312,11 @@ def sustain(seed: int, root: Path) -> Counter[str]:
         deployment.sleep(1)
         before = state()
         try:
-            for _ in write_burst(deployment, total, value_bytes, in_flight):
-                assert state() == before, (
-                    f"a burst must cause no election and no refused snapshot, but {before} became {state()}"
-                )
+            with contextlib.closing(write_burst(deployment, total, value_bytes, in_flight)) as burst:
+                for _ in burst:
+                    assert state() == before, (
+                        f"a burst must cause no election and no refused snapshot, but {before} became {state()}"
+                    )
         except BaseException as error:
             error.add_note(f"seed {seed}: {len(ids)} nodes, {sizes}, {in_flight} writes of {value_bytes:,} bytes")
             raise
