@@ -69,7 +69,7 @@ class Replica:
         applier.abilities = Fake(on_disk=bool(on_disk), tracks=False, snapshots=True, is_keyed=False)
         applier.abilities.verifies_files = False
         applier.checksums = Fake()
-        replay = self.replay = answering(forget_outcomes=None, first_difference=0)
+        replay = self.replay = answering(forget_outcomes=None, first_difference=0, is_at_skippable_entry=False)
         replay.record, replay.until = Outcomes(OutcomeFile(), None).of("g"), 0
         replay.record.is_complete = True
         nothing = dict.fromkeys(["pin", "keep", "want", "turn", "abandon_after", "is_keeping", "is_at_work"])
