@@ -19,7 +19,6 @@ from typing import Any
 from raftplug._base.constants import (
     APPEND_RESPONSE,
     FOLLOWER,
-    HIGHEST,
     LEADER,
     PRE_VOTE,
     PRE_VOTE_RESPONSE,
@@ -303,7 +302,7 @@ class Storm:
         """Take what is ready, send it, and check everything that one replica can have broken."""
         replica = self.replicas[id]
         raft, disk = replica.raft, replica.disk
-        write_up_to = HIGHEST
+        write_up_to = -1
         if self.has_short_disks and not self.quiet:
             write_up_to = raft.stable + self.random.choice((0, 1, 1, 3))
         ready = raft.ready(may_write, write_up_to)

@@ -25,7 +25,6 @@ from raftplug._base.constants import (
     APPEND_RESPONSE,
     DIGESTS,
     FOLLOWER,
-    HIGHEST,
     HOLD,
     LEADER,
     LINEARIZABLE,
@@ -402,11 +401,11 @@ class Driver:
         else:
             self._housekeep(now)
         self.pass_time()
-        write_up_to: cython.longlong = HIGHEST
+        write_up_to: cython.longlong = -1
         if may_write and self._scarce_bytes() is not None:
             write_up_to = self.backpressure.turn(now)
         ready: Ready = raft.ready(may_write, write_up_to)
-        self._withholds = write_up_to < raft.log.last_index
+        self._withholds = 0 <= write_up_to < raft.log.last_index
         self._round_end = raft.log.last_index
         if ready.truncated:
             self.states.note_truncated(ready.truncated)

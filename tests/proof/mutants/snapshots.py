@@ -94,7 +94,7 @@ MUTANTS = (
     Mutant(
         "pieces of a snapshot that was fetched stay",
         SNAPSHOTS,
-        "Snapshots.tick",
+        "Snapshots.discard_previous",
         "self.discard(self._previous.slot, self._previous.count)",
         "pass",
         tests=(
@@ -238,7 +238,7 @@ MUTANTS = (
         "replica/driver.py",
         "Driver.turn",
         "self.backpressure.turn(now)",
-        "HIGHEST",
+        "-1",
         tests=("tests/proof/test_full_disks.py::test_a_state_that_fits_keeps_accepting_writes_during_a_burst[3]",),
     ),
     Mutant(
