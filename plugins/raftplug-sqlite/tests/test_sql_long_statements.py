@@ -298,6 +298,25 @@ def test_queuing_again_does_not_restart_the_timeout(open_one, slow, start, monke
     assert values(blocker) == [2]
 
 
+def test_begin_immediate_fails_if_it_cannot_confirm_a_late_ticket_in_time(open_one, slow, start, monkeypatch):
+    db, other = open_one(timeout=TIMEOUT_S), open_one(autocommit=True)
+    renew, statements = db._session._renew, [start(other.execute, INCREMENT + SLOW)]
+
+    def renew_behind_another_statement(ticket):
+        statements[0].result()
+        slow.seconds = 60
+        statements.append(start(other.execute, INCREMENT + SLOW))
+        until_running(slow, 6)
+        return renew(ticket)
+
+    monkeypatch.setattr(db._session, "_renew", renew_behind_another_statement)
+    until_running(slow, 3)
+    assert_locked_after_timeout(db, "begin immediate")
+    assert not db.in_transaction
+    slow.is_over.set()
+    statements[1].result()
+
+
 def test_the_timeout_of_an_autocommit_write_includes_its_wait_for_a_statement(open_one, slow, start):
     holder, db = open_one(), open_one(autocommit=True, timeout=TIMEOUT_S)
     holder.execute("begin immediate")
