@@ -4,6 +4,5 @@ raftplug cannot correct these results, because the calls in existing logs must r
 
 assignments.py  a `__setattr__` or a descriptor that loses assignments, or that assignments skip
 factories.py    a defaultdict factory that counts outside the state
-generators.py   a generator that reads the container that it fills
 report.py       logs each warning once, and never raises
 """

@@ -14,6 +14,7 @@ bytecode.py      analyzes one code object for that walk
 steps.py         converts a code object into instructions that are independent of the Python version
 hazards.py       lists the functions and objects that are hazards
 set_order.py     finds code that depends on a set's iteration order
+generators.py    warns of a generator that reads the container that it fills
 safety.py        rejects a class or logs a warning, depending on the findings
 declarations.py  collects the classes that the methods implicitly declare by referencing them
 """

@@ -18,7 +18,7 @@ from typing import Final
 from weakref import WeakKeyDictionary
 
 from raftplug._util.libraries import modules_in_own_packages
-from raftplug.classes.pitfalls.generators import warn_of_generators
+from raftplug.classes.scan.generators import warn_of_generators
 from raftplug.classes.scan.hazards import IN_INIT
 from raftplug.classes.scan.model_dicts import untracked_writes
 from raftplug.classes.scan.scan import Finding, Scan
