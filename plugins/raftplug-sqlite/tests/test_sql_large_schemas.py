@@ -142,6 +142,21 @@ def test_bound_modifier_that_is_no_time_zone_keeps_the_built_in_date_function(db
     assert [engine.functions.replaced for engine in db.machine._readers.pool._idle] == [set()]
 
 
+def test_new_connection_learns_indexed_functions_and_stack_needs_from_cached_scans(db, monkeypatch):
+    checksummed = recorded(monkeypatch, Engine, "_note")
+    view = "CREATE VIEW v AS SELECT a FROM t"
+    db("create index i on t(a regexp '1')", view)
+    db("analyze")  # The writer reconnects once more, and now finds every scan in the cache.
+    checksummed.clear()
+    assert db.errors("insert into t values(2)") == [None]
+    assert checksummed
+    assert db.machine._writer.engine.weight == len(view)
+
+
+def test_view_refuses_the_time_zone_before_its_connection_is_replaced(db):
+    assert db.errors("create view v as select date('now', lower('UTC'))", "select * from v") == [None, "Refused"]
+
+
 def test_connections_of_rare_date_queries_do_not_crowd_out_the_others(db, monkeypatch):
     for count in range(1, pool._MAX_IDLE + 3):
         assert db.query(f"select date('2024-01-31'{', a || char(32, 100, 97, 121)' * count}) from t")["rows"]
