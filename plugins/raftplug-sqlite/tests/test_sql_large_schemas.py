@@ -153,8 +153,17 @@ def test_new_connection_learns_indexed_functions_and_stack_needs_from_cached_sca
     assert db.machine._writer.engine.weight == len(view)
 
 
-def test_view_refuses_the_time_zone_before_its_connection_is_replaced(db):
-    assert db.errors("create view v as select date('now', lower('UTC'))", "select * from v") == [None, "Refused"]
+def test_function_that_no_index_calls_stays_out_of_the_checksum(db, monkeypatch):
+    checksummed = recorded(monkeypatch, Engine, "_note")
+    db("create table u(a check (a regexp '1'))")
+    assert db.errors("insert into u values(1)") == [None]
+    assert not checksummed
+
+
+def test_connection_learns_a_definition_before_its_transaction_ends(db):
+    view = "create view v as select a from t"
+    db(view, ticket=db.begin())
+    assert db.machine._writer.engine.weight == len(view)
 
 
 def test_connections_of_rare_date_queries_do_not_crowd_out_the_others(db, monkeypatch):
