@@ -317,12 +317,15 @@ def test_begin_immediate_fails_if_it_cannot_confirm_a_late_ticket_in_time(open_o
     statements[1].result()
 
 
-def test_the_timeout_of_an_autocommit_write_includes_its_wait_for_a_statement(open_one, slow, start):
+def test_an_autocommit_write_that_waited_for_a_statement_has_a_whole_timeout_in_the_queue(open_one, slow, start):
     holder, db = open_one(), open_one(autocommit=True, timeout=TIMEOUT_S)
     holder.execute("begin immediate")
+    began = time.monotonic()
     start(holder.execute, INCREMENT + SLOW)
     until_running(slow, 3)
-    assert_locked_after_timeout(db, INCREMENT)
+    with pytest.raises(sqlite3.OperationalError, match="database is locked"):
+        db.execute(INCREMENT)
+    assert time.monotonic() - began >= slow.seconds + TIMEOUT_S
     holder.commit()
     assert values(db) == [2]
 
