@@ -6,21 +6,22 @@ length is exponential in the size of a graph: a few dozen objects that list each
 
 from __future__ import annotations
 
+import inspect
 import sys
 from collections import deque
 from collections.abc import Iterable, Iterator
 from dataclasses import fields, is_dataclass
-from types import SimpleNamespace
+from functools import partial
+from types import MethodType, SimpleNamespace
 from typing import Any, Final
 
-from raftplug._util.libraries import is_given, package_of
-from raftplug._util.sources import loaded
+from raftplug._util.libraries import package_of
 
 _ATOMS: Final = frozenset({str, int, float, bool, bytes, type(None)})
 # A `repr` is excessive if it shows more objects than this, and also shows the average object this many times.
 _MAX_SHOWN: Final = 20_000
 _MAX_REPEATS: Final = 20
-_COLLECTIONS: Final[tuple[Any, ...]] = (list, tuple, set, frozenset, deque)
+_CONTAINER_MODULES: Final = ("builtins", "collections", "raftplug.typed.sets")
 _END: Final = object()
 
 
@@ -46,7 +47,7 @@ def has_excessive_repr(value: object) -> bool:
                 return True
             if id(part) not in path:  # Otherwise `repr` shows "...".
                 path[id(part)] = None
-                pending.append(iter(_parts_of(part)))
+                pending.append(iter(shown_in(part) or ()))
     return False
 
 
@@ -64,27 +65,37 @@ def has_excessive_str(value: Any) -> bool:
     return False
 
 
-def _parts_of(value: Any) -> Iterable[Any]:
-    """Return the values that the `repr` of `value` shows, as far as that is known."""
-    owner = _owner_of("__repr__", value)
-    if _is_pydantic(owner):
-        return [part for _, part in value.__repr_args__()]
-    method = vars(owner)["__repr__"]
-    source = getattr(getattr(getattr(method, "__wrapped__", method), "__code__", None), "co_filename", "")
-    if is_dataclass(owner) and hasattr(method, "__wrapped__") and source.startswith("<"):
-        return [getattr(value, field.name) for field in fields(owner) if field.repr]
-    if source.startswith("<attrs generated"):
-        return [getattr(value, field.name, None) for field in value.__attrs_attrs__ if field.repr is True]
-    # A named tuple's class belongs to the application, but its `__repr__` comes from the standard library.
-    if not is_given(getattr(method, "__globals__", None) or loaded(owner.__module__)):
-        return ()
-    if isinstance(value, BaseException):
-        return value.args
-    if isinstance(value, SimpleNamespace):
+def shown_in(value: Any) -> Iterable[Any] | None:
+    """Return the values that `repr(value)` formats in turn, or None unless Python or a known library wrote it.
+
+    This also decides error texts that methods may have stored (classes/tracking/reprs.py), so it must not change.
+    """
+    kind: Any = type(value)
+    if kind is MethodType:
+        return [value.__self__]
+    if kind is partial:
+        return [value.func, *value.args, *value.keywords.values()]
+    owner: Any = _owner_of("__repr__", value)
+    if issubclass(owner, dict | list | tuple | set | frozenset | deque):
+        # The `__repr__` of a named tuple is in the user's class, but comes from the module `collections`.
+        if getattr(owner.__repr__, "__module__", owner.__module__) not in _CONTAINER_MODULES:
+            return None
+        return [*value, *value.values()] if issubclass(owner, dict) else value
+    if owner is BaseException:
+        return list(value.args)
+    if owner is SimpleNamespace:
         return vars(value).values()
-    if isinstance(value, dict):
-        return [*dict.keys(value), *dict.values(value)]
-    return next((kind.__iter__(value) for kind in _COLLECTIONS if isinstance(value, kind)), ())
+    if _is_pydantic(owner) and hasattr(kind, "model_fields"):
+        if not str(getattr(kind.__repr_args__, "__module__", "")).startswith("pydantic."):
+            return None
+        shown = [vars(value).get(name) for name, field in kind.model_fields.items() if field.repr]
+        return [field for field in (*shown, *(value.__pydantic_extra__ or {}).values()) if field is not value]
+    code = getattr(inspect.unwrap(owner.__repr__), "__code__", None)
+    if code and is_dataclass(owner) and code.co_qualname.startswith("__create_fn__."):  # It is generated.
+        return [getattr(value, field.name, None) for field in fields(owner) if field.repr]
+    if code and hasattr(owner, "__attrs_attrs__") and code.co_filename.startswith("<attrs generated"):
+        return [getattr(value, field.name, None) for field in owner.__attrs_attrs__ if field.repr is True]
+    return None
 
 
 def _owner_of(method: str, value: object) -> type:
