@@ -195,6 +195,18 @@ def test_task_that_reaches_its_process_during_a_warm_shutdown_runs_once_and_is_a
     assert site.finish() == (once_each(2), 0)
 
 
+def test_worker_that_has_lost_its_lease_runs_its_prefetched_tasks_once_after_it_reconnects(site):
+    site.configure()
+    worker, _ = site.start_busy(MAX_TASKS)
+    worker.send_signal(signal.SIGSTOP)
+    wait_until(lambda: not site.jobs.stats().reserved, "the end of the lease")
+    worker.send_signal(signal.SIGCONT)
+    wait_until(lambda: site.jobs.stats().reserved, "a new lease")
+    site.go()
+    wait_until(lambda: 11 in site.runs(), "the last task")
+    assert site.outcome() == (once_each(12), 0)
+
+
 def test_tasks_with_and_without_acks_late_start_in_the_order_of_the_queue(site):
     site.configure(task_annotations={"fail": {"acks_late": True}})
     for label in range(0, 8, 2):
