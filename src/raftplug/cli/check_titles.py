@@ -1,4 +1,4 @@
-"""What `raftplug plugins check` calls a check in the terminal, where the check's name alone would be unclear.
+"""The titles that `raftplug plugins check` prints for checks whose names are unclear.
 
 The names themselves cannot change, because they appear in the JSON output and in the ids of users' tests.
 """
@@ -13,7 +13,7 @@ _TITLES: Final = {
     "a snapshot and what follows give the same state": "a snapshot plus the later entries gives the same state",
     "a snapshot does not change afterwards": "later transitions do not modify a snapshot",
     "intact files pass their check": "verify_state_files accepts intact files",
-    "no list or dict is shared with the state": "transitions and results share no list or dict with the state",
+    "no list or dict is shared with the state": "arguments and results share no list or dict with the state",
     "a waiting answer changes only with its topics": "a waiting query is woken when its answer changes",
     "a tick makes progress, 1,000 things at most": "tick expires due items, at most 1,000 per call",
     "other ticks give the same state": "one late tick gives the same state as timely ticks",
