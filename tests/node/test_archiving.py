@@ -17,6 +17,7 @@ from raftplug.client.config import Config
 from raftplug.errors import InvalidArgument, RaftplugError
 from raftplug.node.archiving import archiver, writer
 from raftplug.storage.archive.reader import ArchiveReader
+from raftplug.storage.pairs import Pairs
 from raftplug.testing import VirtualCluster
 
 
@@ -222,6 +223,25 @@ def test_unarchived_entries_survive_snapshots_and_restarts(cluster, folder, how,
     cluster.sleep(12)
     assert archived(folder) == list(range(100))
     assert [entry.is_late for entry in calls(folder)] == [number >= before for number in range(100)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("free", "limit", "is_kept"), [(1 << 20, 100, False), (1 << 20, 1 << 20, True), (100 << 20, 100, True)]
+)
+def test_large_backlog_leaves_a_cramped_disk_and_is_still_archived(cluster, folder, monkeypatch, free, limit, is_kept):
+    def measure_space(pairs):
+        pairs.scarce_bytes = free
+
+    monkeypatch.setattr(Pairs, "measure_space", measure_space)
+    monkeypatch.setattr(archiver, "_CRAMPED_BACKLOG_BYTES", limit)
+    with broken("full"):
+        write(cluster, range(100))
+        cluster.sleep(1)
+        for node in cluster.nodes.values():
+            assert (node._runtime.storage.load("default").first < 20) == is_kept
+    cluster.sleep(15)
+    assert archived(folder) == list(range(100))
 
 
 @pytest.mark.slow

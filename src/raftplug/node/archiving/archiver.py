@@ -34,6 +34,7 @@ if TYPE_CHECKING:
 _logger = logging.getLogger("raftplug")
 _DELAY_US: Final = 9_000_000  # Entries wait this long, so that more of them share a file.
 _RETRY_US: Final = 2_000_000
+_CRAMPED_BACKLOG_BYTES: Final = 16 << 20  # On a cramped disk, larger backlogs are kept only in memory.
 _DISK_CHECK_INTERVAL_US: Final = 2_000_000  # The interval between checks of the free space on the archive's disk.
 _STUCK_US: Final = 20_000_000  # A write that takes longer is reported.
 _CLIENT_WAIT_US: Final = 2_000_000  # The maximum time by which the archive delays a requested snapshot or a backup.
@@ -125,17 +126,22 @@ class Archiver:
         """Return when the next archive write is due, µs."""
         return min((group.due_at for group in self._busy.values()), default=NEVER)
 
-    def deletable(self, name: str, index: int) -> int:
+    def deletable(self, name: str, index: int, is_cramped: bool) -> int:
         """Return the last index that may be deleted from a group's stored log, given a new snapshot at `index`.
 
         Entries that are not archived yet stay on disk, so that they can still be archived after a crash.  But if the
         backlogs are too full to take all entries up to `index`, nothing is kept, and the archive may get a gap.
+
+        `is_cramped` means that the disk hardly has space for the next snapshot.  A large backlog is then kept only in
+        memory, because the archive must not take the space that writes need.
         """
         group = self._groups[name]
         self._copy_committed(group)
         self._advance(group, is_urgent=True)
         if group.backlog.copied < index:
             group.overflow = index
+            return index
+        if is_cramped and self._size > _CRAMPED_BACKLOG_BYTES:
             return index
         # Keep the last archived entry too, since each file starts with the checksum of the preceding entry.
         return max(0, min(index, group.backlog.first_unarchived() - 2))
