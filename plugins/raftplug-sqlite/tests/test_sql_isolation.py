@@ -106,6 +106,22 @@ def test_a_level_of_sqlite3_ends_read_committed_unless_the_connection_was_opened
         assert level_of_connection(db) == ("READ COMMITTED" if db in opened else "SERIALIZABLE")
 
 
+@pytest.mark.parametrize("mode", ["DEFERRED", "IMMEDIATE", "EXCLUSIVE"])
+def test_a_transaction_mode_of_sqlite3_keeps_read_committed(open_one, level_of_connection, mode):
+    db = open_one()
+    db.isolation_level = "READ COMMITTED"
+    db.isolation_level = mode
+    assert level_of_connection(db) == "READ COMMITTED"
+
+
+def test_leaving_autocommit_keeps_the_attribute_serializable_false(open_one, level_of_connection):
+    db = open_one()
+    db.serializable = False
+    db.isolation_level = None
+    db.isolation_level = ""
+    assert level_of_connection(db) == "READ COMMITTED"
+
+
 @pytest.mark.parametrize("meanwhile", [None, "SNAPSHOT", "SERIALIZABLE"])
 def test_a_saved_read_committed_is_restored_unless_serializable_was_chosen(open_one, level_of_connection, meanwhile):
     """A polling loop needs READ COMMITTED back.  But a connection that was made serializable must lose no update."""

@@ -273,7 +273,7 @@ class Connection:
         # which they have been.  Assigning such a level makes them serializable again.
         self._serializable_levels: set[str] = set()
         self.isolation_level = isolation_level
-        self._serializable_levels = {""} if self.serializable else set()
+        self._serializable_levels.clear()  # The arguments are the first level; there is no earlier one to restore.
         if autocommit != LEGACY_TRANSACTION_CONTROL:
             self._autocommit |= _flag(autocommit, "autocommit")
         self.row_factory: Callable[[Any, tuple[Any, ...]], Any] | None = None
@@ -314,7 +314,7 @@ class Connection:
         if self.serializable:
             self._serializable_levels.add("AUTOCOMMIT" if self._autocommit else "")
         elif not isinstance(value, _ReadCommitted):
-            self.serializable = ("" if level in _LEVELS_OF_SQLITE3 else level) in self._serializable_levels
+            self.serializable = level in self._serializable_levels
         self.autocommit, self._session.snapshot = level == "AUTOCOMMIT", level == "SNAPSHOT"
         self._level_autocommits = level == "AUTOCOMMIT"
         self.serializable = {"SERIALIZABLE": True, "READ COMMITTED": False}.get(level, self.serializable)
