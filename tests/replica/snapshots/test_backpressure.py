@@ -8,7 +8,9 @@ from types import SimpleNamespace
 import pytest
 
 from raftplug import Settings
+from raftplug._base.constants import NEVER
 from raftplug._machine.state_machine import StateMachine
+from raftplug.replica.snapshots.backpressure import Backpressure
 from raftplug.storage.snapshot_transfer import encode_request
 from support.world import IDS, World
 
@@ -147,6 +149,25 @@ def test_short_disk_stores_one_burst_of_entries_beyond_a_busy_state_machine(core
         return len(world.machines["n2"].numbers) == 101
 
     world.until(has_caught_up, milliseconds=SETTINGS.heartbeat_ms)
+
+
+def test_replica_with_waiting_entries_sleeps_until_more_may_be_written(core):
+    world = cluster(core, ["n2"])
+    jobs = []
+    world.restart("n2", apply=lambda job, done: jobs.append(lambda: (job(), done(None))))
+    world.until(propose(world, 100)[-1].done)
+    world.run(100)
+    driver = world.driver("n2")
+    assert world.now < driver.deadline() == driver.backpressure.deadline()
+    assert driver.deadline() <= world.now + 1000 * SETTINGS.election_timeout_ms
+
+    context = SimpleNamespace(raft=driver.raft, replica_status=driver.replica_status, settings=SETTINGS)
+    after_applying = Backpressure(context, driver.snapshots, False, lambda: driver.raft.stable - 10)
+    assert after_applying.deadline() == 0
+
+    world.stuck["n2"] = []
+    world.until(lambda: driver.raft.writing)
+    assert driver.backpressure.deadline() == NEVER
 
 
 def test_uncommitted_entries_on_a_short_disk_do_not_wait_for_the_state_machine(core):
