@@ -134,13 +134,18 @@ def test_entries_on_a_short_disk_are_written_a_quarter_of_a_burst_at_a_time_with
     assert BURST / 4 - 2 * ENTRY < max(sizes) <= BURST / 4
 
 
-def test_short_disk_stores_one_burst_of_entries_beyond_a_busy_state_machine(core):
+def follower_with_a_busy_state_machine(core):
+    """Return the world after 100 writes, the driver of n2, and its jobs, which run only when the test calls them."""
     world = cluster(core, ["n2"])
     jobs = []
     world.restart("n2", apply=lambda job, done: jobs.append(lambda: (job(), done(None))))
     world.until(propose(world, 100)[-1].done)
     world.run(100)
-    driver = world.driver("n2")
+    return world, world.driver("n2"), jobs
+
+
+def test_short_disk_stores_one_burst_of_entries_beyond_a_busy_state_machine(core):
+    world, driver, jobs = follower_with_a_busy_state_machine(core)
     assert BURST / 2 < driver.raft.log.bytes_between(driver.applied + 1, driver.raft.stable + 1) <= BURST
 
     def has_caught_up():
@@ -152,12 +157,7 @@ def test_short_disk_stores_one_burst_of_entries_beyond_a_busy_state_machine(core
 
 
 def test_replica_with_waiting_entries_sleeps_until_more_may_be_written(core):
-    world = cluster(core, ["n2"])
-    jobs = []
-    world.restart("n2", apply=lambda job, done: jobs.append(lambda: (job(), done(None))))
-    world.until(propose(world, 100)[-1].done)
-    world.run(100)
-    driver = world.driver("n2")
+    world, driver, _ = follower_with_a_busy_state_machine(core)
     assert world.now < driver.deadline() == driver.backpressure.deadline()
     assert driver.deadline() <= world.now + 1000 * SETTINGS.election_timeout_ms
 
