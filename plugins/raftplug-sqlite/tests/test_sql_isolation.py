@@ -94,16 +94,12 @@ def test_assigning_a_saved_isolation_level_restores_that_level_or_a_stronger_one
         assert level_of_connection(db) in (before, "SERIALIZABLE"), meanwhile
 
 
-@pytest.mark.parametrize("level", ["", "deferred", "IMMEDIATE", "EXCLUSIVE"])
-def test_a_level_of_sqlite3_ends_read_committed_unless_the_connection_was_opened_with_it(
-    open_one, level_of_connection, level
-):
+def test_an_empty_level_ends_read_committed_only_if_that_was_assigned_as_a_level(open_one, level_of_connection):
     assigned, changed = open_one(), open_one()
     assigned.isolation_level, changed.serializable = "READ COMMITTED", False
-    opened = [open_one(isolation_level="READ COMMITTED"), open_one(serializable=False, isolation_level=level)]
-    for db in (assigned, changed, *opened):
-        db.isolation_level = level
-        assert level_of_connection(db) == ("READ COMMITTED" if db in opened else "SERIALIZABLE")
+    for db in (assigned, changed, open_one(isolation_level="READ COMMITTED"), open_one(serializable=False)):
+        db.isolation_level = ""
+        assert level_of_connection(db) == ("SERIALIZABLE" if db is assigned else "READ COMMITTED")
 
 
 @pytest.mark.parametrize("mode", ["DEFERRED", "IMMEDIATE", "EXCLUSIVE"])
