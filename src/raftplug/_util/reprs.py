@@ -84,7 +84,7 @@ def shown_in(value: Any) -> Iterable[Any] | None:
     if owner is BaseException:
         return list(value.args)
     if owner is SimpleNamespace:
-        return vars(value).values()
+        return list(vars(value).values())
     if _is_pydantic(owner) and hasattr(kind, "model_fields"):
         if not str(getattr(kind.__repr_args__, "__module__", "")).startswith("pydantic."):
             return None
