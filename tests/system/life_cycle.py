@@ -226,7 +226,7 @@ class Life(Deployment):
 
     def upgrade(self):
         """While the cluster is mixed, each release leads, and installs snapshots of the other one."""
-        self.shell("raftplug backup before-upgrade.backup")
+        self.shell('raftplug backup "before-upgrade-$(date +%Y%m%dT%H%M%S).backup"')
         self.reinstall("n1", "new", leader="n2")
         self.reinstall("n2", "old", leader="n1")
         self.reinstall("n2", "new", leader="n3")
