@@ -256,7 +256,8 @@ def main():
     print(f"over {options.over}, seed {options.seed}; after a failure the logs stay in {directory}")
     run = Run(options.over, options.seed, directory)
     try:
-        run.play(options.rounds)
+        # A client starts its thread on the host that sends its first request.
+        run.network.on(OBSERVER, run.play, options.rounds)
     finally:
         run.stopped.set()
         run.observer.close()
