@@ -55,13 +55,14 @@ class Nodes:
         self.cluster.start(id, *options, *self.options, program=[python, "-P", "-m", "raftplug"], **env)
         self.running[id] = release, shop
 
-    def wait_for(self, id):
-        def is_ready():
-            assert self.cluster.nodes[id].process.poll() is None, self.cluster.log(id)
-            with suppress(OSError), urllib.request.urlopen(f"http://127.0.0.1:{self.ports[id]}/readyz", timeout=10):
-                return True
+    def is_ready(self, id):
+        assert self.cluster.nodes[id].process.poll() is None, self.cluster.log(id)
+        with suppress(OSError), urllib.request.urlopen(f"http://127.0.0.1:{self.ports[id]}/readyz", timeout=10):
+            return True
+        return False
 
-        wait_until(is_ready, f"/readyz of {id}", lambda: time.sleep(0.1))
+    def wait_for(self, id):
+        wait_until(lambda: self.is_ready(id), f"/readyz of {id}", lambda: time.sleep(0.1))
 
     def start_all(self, release, shop):
         for id in IDS:

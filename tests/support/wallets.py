@@ -57,6 +57,25 @@ def raftplug_state_machines():
 """
 
 
+class WalletNodes(Nodes):
+    """Nodes that must become ready, unless their `migrate` raises.  Then they must report that, and not be ready."""
+
+    failing_code = None
+
+    def wait_for(self, id):
+        def reports_failure():
+            with suppress(Unavailable):
+                rows = [row for row in self.cluster.client.status()["nodes"] if row["id"] == id]
+                return "migration_failed" in {each["code"] for row in rows for each in row.get("problem_details", ())}
+
+        _, path = self.running[id]
+        if self.failing_code in path.split(pathsep):
+            wait_until(reports_failure, f"the failed trial of {id}")
+            assert not self.is_ready(id)
+        else:
+            super().wait_for(id)
+
+
 class Bank(ExitStack):
     """The nodes, and tellers who repeat each transfer with its idempotency key until it is answered."""
 
@@ -85,7 +104,7 @@ class Bank(ExitStack):
         server = self.enter_context(EmbeddedServer(real=True))
         processes = NodeProcesses("wallets", (), url=server.url, directory=self.directory, group="wallets")
         self.cluster = self.enter_context(processes)
-        self.nodes = Nodes(self.cluster, "--machine-option", "cache_objects=3")
+        self.nodes = WalletNodes(self.cluster, "--machine-option", "cache_objects=3")
         for id in IDS:
             self.start(id, release, self.code)
         for id in IDS:
@@ -168,7 +187,9 @@ class Bank(ExitStack):
         """Try an edit on a canary, then deploy it, correct it or roll it back.  Return which of these was done."""
         draft, ids = self.draft.edited(self.random), self.random.sample(IDS, 3)
         way = self.random.choice(["correction", "rollback", *["rolling", "at once"] * 2 * (not draft.is_failing)])
-        self.restart(ids[:1], THIS_RELEASE, code := self.install(draft))
+        code = self.install(draft)
+        self.nodes.failing_code = code if draft.is_failing else None
+        self.restart(ids[:1], THIS_RELEASE, code)
         if self.random.random() < 0.5:
             self.kill()
         if way == "rollback":
