@@ -74,7 +74,8 @@ def test_a_tls_file_that_is_missing_or_malformed_is_named(option, tmp_path):
 def failure_with_client_certificate(directory, name, sends_alert):
     """Connect to a TLS server that verifies the certificate, or to one that just closes the connection."""
     ca, files = write_certificates(directory)
-    context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cafile=ca)
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)  # Since Python 3.13, the default context is stricter than Redis.
+    context.load_verify_locations(ca)
     context.verify_mode = ssl.CERT_REQUIRED
     context.load_cert_chain(files["CA without keyUsage"])
     context.maximum_version = ssl.TLSVersion.TLSv1_2  # The client then reads the alert before it writes a command.
