@@ -159,7 +159,6 @@ HUGE = {
     "deques": lambda: graph(Data, deque),
     "named tuples": lambda: graph(Data, lambda nodes: tuple(map(Link, nodes))),
     "linked dataclasses": lambda: linked(Data, 600),
-    "linked with a hand-written repr": lambda: linked(Verbose, 1_100),
 }
 ORDINARY = {
     "int": lambda: 7,
@@ -183,6 +182,16 @@ ORDINARY = {
 @pytest.mark.parametrize("value", HUGE)
 def test_failing_remove_raises_value_error_without_formatting_a_huge_value(name, value):
     assert Holder(HUGE[value]).remove(name) == f"{name}.index(x): x not in {name}"
+
+
+@pytest.mark.parametrize("name", ["list", "deque"])
+def test_failing_remove_raises_value_error_if_a_handwritten_repr_overflows_the_stack(name):
+    holder = Holder(lambda: linked(Verbose, 1_100))
+    with pytest.raises((RecursionError, ValueError)) as raised:
+        holder.sequences[name].index(holder.value)
+    # Python 3.11.2 replaces the overflow with an empty ValueError, whose text a method may have stored.
+    expected = f"{name}.index(x): x not in {name}" if raised.type is RecursionError else str(raised.value)
+    assert holder.remove(name) == expected
 
 
 @pytest.mark.parametrize("name", ["list", "deque"])
