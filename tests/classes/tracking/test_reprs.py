@@ -168,13 +168,16 @@ ORDINARY = {
     "cycle of dataclasses": lambda: cycle(Data),
     "cycle of attrs": lambda: cycle(Attrs),
     "cycle of models": lambda: cycle(Model),
-    "model in itself": lambda: itself(Model),
     "hand-written repr": lambda: graph(Brief),
     "hand-written repr of a model": lambda: graph(BriefModel),
     "hand-written repr of a tuple": lambda: BriefLink(graph(Data)),
     "hidden dataclass fields": lambda: graph(HiddenData),
     "hidden attrs fields": lambda: graph(HiddenAttrs),
     "hidden model fields": lambda: graph(HiddenModel),
+}
+MAY_OVERFLOW = {
+    "linked with a hand-written repr": lambda: linked(Verbose, 1_100),
+    "model in itself": lambda: itself(Model),  # Its `repr` overflows with pydantic 2.7, but not with newer releases.
 }
 
 
@@ -185,8 +188,9 @@ def test_failing_remove_raises_value_error_without_formatting_a_huge_value(name,
 
 
 @pytest.mark.parametrize("name", ["list", "deque"])
-def test_failing_remove_raises_value_error_if_a_handwritten_repr_overflows_the_stack(name):
-    holder = Holder(lambda: linked(Verbose, 1_100))
+@pytest.mark.parametrize("value", MAY_OVERFLOW)
+def test_failing_remove_has_the_text_of_index_unless_that_overflows_the_stack(name, value):
+    holder = Holder(MAY_OVERFLOW[value])
     with pytest.raises((RecursionError, ValueError)) as raised:
         holder.sequences[name].index(holder.value)
     # Python 3.11.2 replaces the overflow with an empty ValueError, whose text a method may have stored.
