@@ -14,6 +14,7 @@ from uuid import uuid4
 import raftplug
 from raftplug import Call
 from raftplug.errors import OutcomeUnknown, Unavailable
+from raftplug.problems import problems_in
 from raftplug.testing import NodeProcesses
 from raftplug.testing.simulation.deployments.drafts import Draft
 from raftplug.transport.embedded_server import EmbeddedServer
@@ -60,13 +61,13 @@ def raftplug_state_machines():
 class WalletNodes(Nodes):
     """Nodes that must become ready, unless their `migrate` raises.  Then they must report that, and not be ready."""
 
-    failing_code = None
+    failing_code = None  # The directory of the installed code whose `migrate` raises, if there is one.
 
     def wait_for(self, id):
         def reports_failure():
             with suppress(Unavailable):
                 rows = [row for row in self.cluster.client.status()["nodes"] if row["id"] == id]
-                return "migration_failed" in {each["code"] for row in rows for each in row.get("problem_details", ())}
+                return "migration_failed" in {problem.code for row in rows for problem in problems_in(row)}
 
         _, path = self.running[id]
         if self.failing_code in path.split(pathsep):
