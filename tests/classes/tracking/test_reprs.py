@@ -195,6 +195,7 @@ def test_failing_remove_has_the_text_of_index_unless_that_overflows_the_stack(na
         holder.sequences[name].index(holder.value)
     # Python 3.11.2 replaces the overflow with an empty ValueError, whose text a method may have stored.
     expected = f"{name}.index(x): x not in {name}" if raised.type is RecursionError else str(raised.value)
+    assert expected == "" or "not in" in expected
     assert holder.remove(name) == expected
 
 
