@@ -209,7 +209,9 @@ class Journal(Transactional):
     def require_room(self, size: int) -> None:
         free = self._files.free() + self._pairs.unused_bytes()
         if free < size + LOG_ROOM_BYTES:
-            self._remove_obsolete_now()  # The files of the snapshot before last may not be gone yet.
+            self._remove_dead_now(LINK_BYTES)  # The files of the snapshot before last may not be gone yet.
+            with contextlib.suppress(DiskFull):
+                self._pairs.wait_for_next()  # A pending pair takes free space, but does not count as unused yet.
             free = self._files.free() + self._pairs.unused_bytes()
         if free < size + LOG_ROOM_BYTES:
             # A snapshot that does not fit is abandoned, so free the files that hold its pieces.
@@ -467,7 +469,7 @@ class Journal(Transactional):
                 self._start_next_pair(needed)
                 pairs.wait_for_next()
             except DiskFull:
-                self._remove_dead_now()
+                self._remove_dead_now(reserve=0)
                 self._start_next_pair(needed, is_minimal=True)
                 pairs.wait_for_next()
         # First write a record that names the new pair into the old pair, so startup can detect missing new files.
@@ -481,16 +483,18 @@ class Journal(Transactional):
         end = min(self._last.stamp.oldest, self._pairs.oldest_on_disk + _REMOVED_PAIRS)
         self._pairs.remove_before(end, wait=False)
 
-    def _remove_dead_now(self) -> None:
-        """Remove the oldest pairs, up to the first one with a live row, and wait until their space is free."""
-        if self._pairs.skip_dead():
-            self._cleaner.abandon_copy()  # The pair that was being copied is among the dead pairs.
-            self._append((), reserve=0)  # A pair may be removed only after a durable record stops listing it.
-        self._remove_obsolete_now()
+    def _remove_dead_now(self, reserve: int) -> None:
+        """Remove the oldest pairs, up to the first one with a live row, and wait until their space is free.
 
-    def _remove_obsolete_now(self) -> None:
-        """Remove the pairs that the last record no longer lists, and wait for any removal in the background too."""
-        self._pairs.remove_before(self._last.stamp.oldest, wait=True)
+        That may need an empty record, which leaves `reserve` bytes free in its file.
+        """
+        pairs = self._pairs
+        if pairs.skip_dead():
+            self._cleaner.abandon_copy()  # The pair that was being copied is among the dead pairs.
+        if self._last.stamp.oldest < pairs.oldest:  # Also true if the last transaction emptied a pair.
+            with contextlib.suppress(DiskFull):
+                self._append((), reserve)  # A pair may be removed only after a durable record stops listing it.
+        pairs.remove_before(self._last.stamp.oldest, wait=True)
         self._files.wait_for_removal()
 
     def _release_deleted_snapshot(self) -> None:
