@@ -8,7 +8,8 @@ log, small writes are acknowledged without a long pause.  Work that does not fit
 every acknowledged write.  A failure prints its seed and acts.
 
 Each seed then runs a second cluster, on disks of the size that docs/sizing.md asks for, under a sustained burst of
-writes.  That state fits, so every write must be acknowledged, with no refused snapshot and no election.
+writes.  That state fits, so every write must be acknowledged, with no refused snapshot and no election.  Two groups get
+less than the manual asks for: they share one margin of 100 MB, which only just suffices.
 """
 
 from __future__ import annotations
@@ -32,6 +33,7 @@ from support import seeded
 from support.blobs import Blob, MeasuredBlob
 from support.bursts import volume_bytes, write_burst
 from support.deployment import IDS, Deployment
+from support.file_jobs import seeded_file_jobs
 from support.small_disks import PLENTY, SmallDisks
 
 ACTS = 14
@@ -291,6 +293,7 @@ def sustain(seed: int, root: Path) -> Counter[str]:
     in_flight = chance.choice((4, 16, 48)) * MB // value_bytes
     total = 5 * max(sizes.values())
     with (
+        seeded_file_jobs(seed),
         SmallDisks(root, seed) as disks,
         Deployment(root, dict.fromkeys(sizes, Blob), seed=seed, peers=ids) as deployment,
     ):

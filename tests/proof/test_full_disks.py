@@ -14,7 +14,10 @@ def test_writes_succeed_while_a_quorum_has_disk_space_for_the_log(seed, tmp_path
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [3, 6, 12])
+@pytest.mark.parametrize("seed", [3, 6, 12, 452])
 def test_a_state_that_fits_keeps_accepting_writes_during_a_burst(seed, tmp_path):
-    """The seeds have a single node, three nodes, and a large group beside a small one."""
+    """The seeds have a single node, three nodes, and a large group beside a small one.
+
+    In the last seed, a snapshot needs the space of journal files that were just created or emptied.
+    """
     assert sustain(seed, tmp_path)
