@@ -10,7 +10,7 @@ from raftplug.storage import cleaner, journal, pairs
 from raftplug.storage.interface import Piece, Write
 from raftplug.storage.journal import Journal
 from raftplug.storage.records import RecordStorage
-from raftplug.storage.rows import Put
+from raftplug.storage.rows import Delete, Put
 from raftplug.testing.simulation.files import ReadFiles, RecordedFiles
 
 FILE_BYTES = 128 << 10
@@ -82,6 +82,27 @@ def test_a_pair_that_was_just_emptied_makes_room_for_the_next_entry(opened, file
     entry = bytes(FILE_BYTES)  # It needs a new pair, with larger files.
     opened.apply([Put("log", "busy", 0, entry)])
     assert Journal(ReadFiles(files.image), "d").get("log", "busy", 0) == entry
+
+
+def test_a_pair_whose_rows_were_all_deleted_counts_as_room_for_a_snapshot(opened, files):
+    while opened._pairs.current == 1:
+        opened.apply([Put("log", "g", 0, ENTRY)])
+    opened.apply([Delete("log", "g", 0, 0), Put("log", "g", 1, ENTRY)])
+    assert opened._pairs.oldest == 1
+    files.fill()
+    opened.require_room(2 * FILE_BYTES)
+    assert files.free() == 2 * FILE_BYTES
+
+
+def test_a_snapshot_that_does_not_fit_is_refused_without_a_write(opened, files):
+    """Otherwise the retries would use up the space that is reserved for votes."""
+    storage = RecordStorage(opened, "n1", bootstrap=True)
+    storage.create("g", b"configuration")
+    files.fill()
+    before = files.image
+    with pytest.raises(errors.DiskFull):
+        storage.commit([Write("g", 1, None, pieces=[Piece(0, 0, b"piece")], room=2 * FILE_BYTES)])
+    assert files.image == before
 
 
 def test_a_crash_while_room_is_made_for_a_snapshot_loses_no_row(opened, files):
