@@ -85,13 +85,33 @@ def test_a_pair_that_was_just_emptied_makes_room_for_the_next_entry(opened, file
 
 
 def test_a_pair_whose_rows_were_all_deleted_counts_as_room_for_a_snapshot(opened, files):
+    number = 0
     while opened._pairs.current == 1:
-        opened.apply([Put("log", "g", 0, ENTRY)])
-    opened.apply([Delete("log", "g", 0, 0), Put("log", "g", 1, ENTRY)])
+        number += 1
+        opened.apply([Put("log", "g", number, ENTRY)])
+    opened.apply([Delete("log", "g", 0, number - 1)])
     assert opened._pairs.oldest == 1
     files.fill()
     opened.require_room(2 * FILE_BYTES)
     assert files.free() == 2 * FILE_BYTES
+
+
+def test_removing_the_pair_that_is_being_copied_loses_no_row_of_the_next_pair(opened, files, monkeypatch):
+    monkeypatch.setattr(cleaner, "_MOVED_BYTES", 1)
+    pair_of = {}
+    while opened._pairs.current < 3:
+        number = len(pair_of)
+        opened.apply([Put("log", "g", number, ENTRY)])
+        pair_of[number] = opened._pairs.current
+    kept = [number for number, pair in pair_of.items() if pair > 1]
+    opened.purge(1)
+    opened.apply([Delete("log", "g", 0, kept[0] - 1)])
+    assert opened._cleaner.copying is not None
+    files.fill()
+    opened.require_room(2 * FILE_BYTES)
+    for _ in range(3):
+        opened.apply([])
+    assert Journal(ReadFiles(files.image), "d").scan("log", "g") == [(number, ENTRY) for number in kept]
 
 
 def test_a_snapshot_that_does_not_fit_is_refused_without_a_write(opened, files):
