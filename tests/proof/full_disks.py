@@ -8,8 +8,8 @@ log, small writes are acknowledged without a long pause.  Work that does not fit
 every acknowledged write.  A failure prints its seed and acts.
 
 Each seed then runs a second cluster, on disks of the size that docs/sizing.md asks for, under a sustained burst of
-writes.  That state fits, so every write must be acknowledged, with no refused snapshot and no election.  Two groups get
-less than the manual asks for: they share one margin of 100 MB, which only just suffices.
+writes.  That state fits, so every write must be acknowledged, with no refused snapshot and no election.  If a seed has
+two groups, its disks are 100 MB smaller than that page asks for: the groups share one margin, which only just suffices.
 """
 
 from __future__ import annotations

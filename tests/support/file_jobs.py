@@ -12,7 +12,7 @@ from unittest import mock
 
 from raftplug.storage.files import Files, run
 
-MOST_SYNCS = 8
+MOST_SYNCS = 8  # A job runs after at most this many syncs, and counts as done after at most as many more.
 
 
 class _Job(Future):
@@ -21,6 +21,7 @@ class _Job(Future):
     def __init__(self, work, chance):
         super().__init__()
         self._work, self._outcome = work, Future()
+        # About half of the jobs run immediately, so that a new pair takes space for as long as it is pending.
         self._runs_in = chance.choice((0, chance.randint(0, MOST_SYNCS)))
         self._ends_in = self._runs_in + chance.randint(0, MOST_SYNCS)
 

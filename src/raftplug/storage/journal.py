@@ -486,7 +486,12 @@ class Journal(Transactional):
     def _remove_dead_now(self, reserve: int) -> None:
         """Remove the oldest pairs, up to the first one with a live row, and wait until their space is free.
 
-        That may need an empty record, which leaves `reserve` bytes free in its file.
+        That may require writing an empty record first.  If it does not fit, only the pairs that the last record no
+        longer lists are removed.
+
+        Args:
+            reserve: the bytes that the record must leave free in its file.  Only a caller that is about to switch
+                pairs may pass less than `LINK_BYTES`, since that space is kept for the switch.
         """
         pairs = self._pairs
         if pairs.skip_dead():

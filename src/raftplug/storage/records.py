@@ -319,7 +319,7 @@ class RecordStorage(Storage):
         if heard is not None:
             changes.append(identity_row(self.identity, heard))
         if room:
-            self._apply(room, self._rows.require_room)  # It may write, to free some space.
+            self._apply(room, self._rows.require_room)  # It may write, so a failure must stop later commits.
         if not changes and not self.is_reclaiming:
             return
         self._apply(changes)

@@ -104,7 +104,10 @@ class Transactional(ABC):
     # The remaining methods matter only for files.  Their defaults suit any other store.
 
     def require_room(self, size: int) -> None:  # noqa: B027  (Memory has no such limit.)
-        """Raise DiskFull unless `size` bytes of snapshot data fit in the next `apply` and leave space for the log."""
+        """Raise DiskFull unless `size` bytes of snapshot data fit in the next `apply` and leave space for the log.
+
+        It may write in order to free space.  So it is called by the same thread as `apply`, and raises the same errors.
+        """
 
     def seal_off(self) -> int:
         """Start physically erasing all rows that have been deleted so far.  Return a marker to pass to `purge`.
