@@ -26,6 +26,7 @@ from raftplug.storage.opening import FILE_NAME, FORMAT
 from raftplug.storage.records import RecordStorage
 from raftplug.storage.rows import Delete, Put
 from raftplug.testing.simulation.files import RecordedFiles
+from support.journals import made
 from support.small_disks import PLENTY, SmallDisks
 
 MB = 1 << 20
@@ -135,13 +136,6 @@ def test_entries_from_fast_path_commits_are_loaded_after_a_general_commit() -> N
         storage.commit([Write("g", 1, "n1", index, log.slice(index, index + 1))], () if index == 8 else None)
     found = storage.load("g")
     assert found is not None and b"".join(found.blocks) == log.slice(1, 9)
-
-
-def made(files: Files) -> Journal:
-    Journal.make(files)
-    opened = Journal(files, "d")
-    opened.begin()
-    return opened
 
 
 def test_each_transaction_needs_exactly_one_write_and_one_sync() -> None:

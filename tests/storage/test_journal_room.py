@@ -12,12 +12,15 @@ from raftplug.storage.journal import Journal
 from raftplug.storage.records import RecordStorage
 from raftplug.storage.rows import Delete, Put
 from raftplug.testing.simulation.files import ReadFiles, RecordedFiles
+from support.journals import made
 
 FILE_BYTES = 128 << 10
 ENTRY = bytes(FILE_BYTES // 10)
 
 
 class LimitedFiles(RecordedFiles):
+    """In-memory files that may take `budget` bytes in all.  Unlike `SmallDisks`, they can also show crash states."""
+
     budget = 1 << 40
 
     def free(self):
@@ -44,11 +47,8 @@ def opened(files, monkeypatch):
     monkeypatch.setattr(pairs, "_MIN_FILE_BYTES", FILE_BYTES)
     monkeypatch.setattr(pairs, "_MAX_FILE_BYTES", FILE_BYTES)
     monkeypatch.setattr(journal, "LOG_ROOM_BYTES", 0)
-    monkeypatch.setattr(cleaner, "_SPARE_PAIRS", 1)
-    Journal.make(files)
-    opened = Journal(files, "d")
-    opened.begin()
-    return opened
+    monkeypatch.setattr(cleaner, "_SPARE_PAIRS", 1)  # Cleaning then begins after a few entries.
+    return made(files)
 
 
 def empty_the_oldest_pair(opened):
