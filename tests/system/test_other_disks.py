@@ -1,9 +1,11 @@
-"""Each bundled state machine works behind symlinks, and on file systems that report no size or inode limit."""
+"""Each bundled state machine works behind symlinks, on strict file systems, and where the free space is unknown."""
 
 import errno
 import os
+import shutil
 import tempfile
 from contextlib import closing
+from unittest.mock import Mock
 
 import pytest
 import raftplug_sqlite
@@ -16,13 +18,16 @@ from raftplug import Client, Settings
 from raftplug._util.disks import UNLIMITED, free_bytes
 from raftplug.client.erasure import erase
 from raftplug.errors import DiskFull, StorageFailed
+from raftplug.storage import owner
 from raftplug.storage.files import Files
 from raftplug.storage.filesystem import room
+from raftplug.storage.journal import Journal
 from support.carts import Cart
-from support.deployment import Deployment
+from support.deployment import Deployment, Ledger
 from support.ports import REFUSED_URL
 from support.processes import invoke, succeeded
 from support.replays import back_up, restore, started
+from support.strict_file_system import make_strict
 
 Carts = raftplug.keyed(Cart)
 KEYED = f"{__name__}:Carts"
@@ -80,11 +85,39 @@ def behind_links(root, monkeypatch):
     return root / "link"
 
 
-def without_limits(root, monkeypatch):
-    """Make statvfs report no size, as ramfs and many FUSE file systems do, and the inode counts of CephFS."""
-    monkeypatch.setattr(os, "statvfs", lambda path: os.statvfs_result((4096, 4096, 0, 0, 0, 28_000, -1, -1, 0, 255)))
-    (root / "backups").mkdir()
+def strict(root, monkeypatch):
+    make_strict(monkeypatch)
     return root
+
+
+def report_blocks(monkeypatch, blocks):
+    """Make statvfs report an empty disk of this many 4 KiB blocks, and the inode counts of CephFS."""
+    found = os.statvfs_result((4096, 4096, blocks, blocks, blocks, 28_000, -1, -1, 0, 255))
+    monkeypatch.setattr(os, "statvfs", lambda path: found)
+
+
+def without_limits(root, monkeypatch):
+    """Report no size, as ramfs and many FUSE file systems do."""
+    report_blocks(monkeypatch, 0)
+    return root
+
+
+def of_absurd_size(root, monkeypatch):
+    report_blocks(monkeypatch, 2**64 // 4096)
+    return root
+
+
+def of_negative_size(root, monkeypatch):
+    report_blocks(monkeypatch, -1)
+    return root
+
+
+def without_statvfs(root, monkeypatch):
+    monkeypatch.setattr(os, "statvfs", Mock(side_effect=OSError(errno.ENOSYS, "Function not implemented")))
+    return root
+
+
+UNKNOWN_SPACE = [without_limits, of_absurd_size, of_negative_size, without_statvfs]
 
 
 def damage(directory):
@@ -97,12 +130,11 @@ def damage(directory):
         os.utime(file, ns=(before.st_atime_ns, before.st_mtime_ns))
 
 
-@pytest.mark.parametrize("place", [behind_links, without_limits])
+@pytest.mark.parametrize("place", [behind_links, strict, *UNKNOWN_SPACE])
 @pytest.mark.parametrize("machine", COUNTERS, ids=lambda name: name.rpartition(":")[2])
-def test_data_survives_kill_repair_and_restore_behind_symlinks_and_on_sizeless_disks(
-    tmp_path, monkeypatch, machine, place
-):
+def test_data_survives_kill_repair_and_both_kinds_of_restore_on_unusual_disks(tmp_path, monkeypatch, machine, place):
     root = place(tmp_path, monkeypatch)
+    (root / "backups").mkdir(exist_ok=True)
     count = COUNTERS[machine]
     backup = root / "backups" / "a.backup"
     settings = Settings(archive_dir=root / "archive", scrub_interval_ms=5000)
@@ -126,10 +158,66 @@ def test_data_survives_kill_repair_and_restore_behind_symlinks_and_on_sizeless_d
 
         site.sleep(1)
         site.stop()
-        restored = restore(site, "past", backup, "--archive", root / "archive", "--machine", machine)
-        assert restored.exit_code == 0, restored.output
-        with started(site, "past", {"a": machine}) as node, Client(group="a", **node.client_options()) as client:
-            assert count(client) == 4
+        replay = ["--archive", root / "archive", "--machine", machine]
+        for name, options, writes in ("plain", [], 1), ("past", replay, 3):
+            restored = restore(site, name, backup, *options)
+            assert restored.exit_code == 0, restored.output
+            with started(site, name, {"a": machine}) as node, Client(group="a", **node.client_options()) as client:
+                assert count(client) == writes + 1
+        assert not [*tmp_path.rglob("raftplug-replay-*")]
+
+
+def test_sqlite_machine_that_is_closed_during_a_transaction_lets_its_directory_be_removed(tmp_path, monkeypatch):
+    make_strict(monkeypatch)
+    with Deployment(tmp_path, {"a": "sqlite"}, peers=["n1"]) as site:
+        db = raftplug_sqlite.connect(site.start("n1").client())
+        db.execute("BEGIN IMMEDIATE")
+        db.execute("CREATE TABLE visits (number)")
+        site.stop()
+        shutil.rmtree(tmp_path / "n1")
+    assert not (tmp_path / "n1").exists()
+
+
+class Hoarder(Ledger):
+    """Never closes its file."""
+
+    def __init__(self, directory):
+        super().__init__()
+        self.file = tempfile.TemporaryFile(dir=directory)  # noqa: SIM115
+        self.cycle = self
+
+
+def test_restore_from_the_archive_succeeds_although_a_state_machine_keeps_a_file_open(tmp_path, monkeypatch):
+    make_strict(monkeypatch)
+    machine, backup = f"{__name__}:Hoarder", tmp_path / "a.backup"
+    with Deployment(
+        tmp_path, {"a": machine}, peers=["n1"], settings=Settings(archive_dir=tmp_path / "archive")
+    ) as site:
+        site.start("n1").client().propose("before")
+        back_up(site, backup)
+        site.client().propose("after")
+        site.sleep(1)
+        site.stop()
+        restored = restore(site, "past", backup, "--archive", tmp_path / "archive", "--machine", machine)
+    assert restored.exit_code == 0, restored.output
+    assert "start it" in restored.output
+
+
+def test_failed_bootstrap_leaves_nothing_behind_on_a_strict_file_system(tmp_path, monkeypatch):
+    make_strict(monkeypatch)
+    monkeypatch.setattr(Journal, "begin", Mock(side_effect=OSError(errno.EIO, "Input/output error")))
+    with Deployment(tmp_path, peers=["n1"]) as site, pytest.raises(StorageFailed, match="Input/output error"):
+        site.start("n1")
+    assert not [*tmp_path.iterdir()]
+
+
+def test_node_bootstraps_on_the_empty_journal_that_a_failed_bootstrap_can_leave(tmp_path):
+    # On btrfs, releases up to 0.9.4 failed at this point, and did not see the files that they meant to remove.
+    (tmp_path / "n1").mkdir(0o700)
+    with owner.opened(str(tmp_path / "n1")) as directory, closing(Files(directory)) as files:
+        Journal.make(files)
+    with Deployment(tmp_path, {"a": "kv"}, peers=["n1"]) as site:
+        assert count_in_kv(site.start("n1").client()) == 1
 
 
 @pytest.mark.root
@@ -173,6 +261,18 @@ def test_free_space_of_a_completely_full_disk_is_zero_instead_of_unlimited(tmp_p
     assert free(tmp_path) == 0
 
 
+@pytest.mark.parametrize("place", UNKNOWN_SPACE)
 @pytest.mark.parametrize("free", [free_bytes, free_for_the_journal])
-def test_free_space_is_unlimited_on_a_disk_that_reports_no_size(tmp_path, monkeypatch, free):
-    assert free(without_limits(tmp_path, monkeypatch)) == UNLIMITED
+def test_unknown_free_space_counts_as_unlimited(tmp_path, monkeypatch, free, place):
+    assert free(place(tmp_path, monkeypatch)) == UNLIMITED
+
+
+@pytest.mark.parametrize("place", UNKNOWN_SPACE)
+def test_status_drops_the_disk_figures_and_their_warning_once_they_are_unknown(tmp_path, monkeypatch, place):
+    nearly_full = os.statvfs_result((4096, 4096, 1 << 24, 1 << 16, 1 << 16, 0, 0, 0, 0, 255))
+    monkeypatch.setattr(os, "statvfs", lambda path: nearly_full)
+    with Deployment(tmp_path, peers=["n1"]) as site:
+        site.start("n1").until(lambda: site.codes("n1") == {"disk_nearly_full"})
+        place(tmp_path, monkeypatch)
+        site.until(lambda: not site.codes("n1"))
+        assert site.client().status()["nodes"][0]["disk"] is None

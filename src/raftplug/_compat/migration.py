@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Final
 from raftplug.errors import Corrupt
 from raftplug.storage.directory import Directory
 from raftplug.storage.files import Files
-from raftplug.storage.filesystem import room
+from raftplug.storage.filesystem import names_in, room
 from raftplug.storage.journal import Journal
 from raftplug.storage.opening import FILE_NAME
 from raftplug.storage.owner import refuse_planted
@@ -147,7 +147,7 @@ def clean_up(directory: Directory) -> None:
     Raises:
         OSError: a file cannot be removed.
     """
-    if {_MARKER, WAL}.isdisjoint(os.listdir(directory.descriptor)):
+    if {_MARKER, WAL}.isdisjoint(names_in(directory.descriptor)):
         return
     with contextlib.closing(Files(directory.descriptor)) as files:
         files.sync_names()  # Make the removal of the database durable first.

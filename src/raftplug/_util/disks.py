@@ -1,20 +1,57 @@
-"""Measures free disk space, even on a file system that does not report its size."""
+"""Measures free disk space, even on a file system that does not report it properly.
+
+ramfs and many FUSE file systems report 0 of 0 bytes free.  Others report an absurd size, or fail the call.  In all
+these cases the free space is unknown, and only a failed write can reveal that the disk is full.
+"""
 
 from __future__ import annotations
 
+import os
 import shutil
 import sys
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
+
+from raftplug._util.foreign import is_interrupt
 
 UNLIMITED: Final = sys.maxsize
+_ABSURD_BYTES: Final = 1 << 64  # A status could not encode this number.
+
+
+class DiskSpace(NamedTuple):
+    """The free and total bytes of a file system.  Both are 0 if they are unknown."""
+
+    free: int = 0
+    total: int = 0
+
+    @classmethod
+    def of(cls, path: str) -> DiskSpace:
+        """Query the file system that contains `path`."""
+        try:
+            disk = shutil.disk_usage(path)
+        except OSError:
+            return cls()
+        return cls._if_plausible(disk.free, disk.total)
+
+    @classmethod
+    def reported(cls, found: os.statvfs_result) -> DiskSpace:
+        """Interpret a `statvfs` result."""
+        return cls._if_plausible(found.f_bavail * found.f_frsize, found.f_blocks * found.f_frsize)
+
+    @classmethod
+    def _if_plausible(cls, free: int, total: int) -> DiskSpace:
+        # Python reads the largest unsigned block counts as negative numbers.
+        return cls(free, total) if 0 <= free < _ABSURD_BYTES and 0 < total < _ABSURD_BYTES else cls()
 
 
 def free_bytes(path: str | Path) -> int:
-    """Return the number of free bytes on the disk that contains `path`.
-
-    ramfs and many FUSE file systems report 0 of 0 bytes free.  For those, return `UNLIMITED`: only a failed write can
-    reveal that they are full.
-    """
-    disk = shutil.disk_usage(path)
-    return disk.free if disk.free or disk.total else UNLIMITED
+    """Return the number of free bytes on the disk that contains `path`, or `UNLIMITED` if that is unknown."""
+    try:
+        disk = shutil.disk_usage(path)
+    except OSError as error:
+        if is_interrupt(error):  # Raised by the application's signal handler, not by the disk.
+            raise
+        return UNLIMITED
+    if disk.free == 0:
+        return 0 if 0 < disk.total < _ABSURD_BYTES else UNLIMITED
+    return disk.free if 0 < disk.free < UNLIMITED else UNLIMITED

@@ -20,7 +20,7 @@ from raftplug import system
 from raftplug._util.forks import follow
 from raftplug.errors import DirectoryInUse
 from raftplug.storage import owner
-from raftplug.storage.filesystem import create, exists, missing, read_hint, remove_empty, sync
+from raftplug.storage.filesystem import create, exists, missing, names_in, read_hint, remove_empty, sync
 from raftplug.storage.modes import try_chmod, warn_if_readable
 
 _logger = logging.getLogger("raftplug")
@@ -177,7 +177,7 @@ class Directory:
 
     def parts(self) -> set[str]:
         """Return the file names that show that a node has used this directory: see the function `parts`."""
-        return parts(os.listdir(self.descriptor), self._name) if self.descriptor >= 0 else set()
+        return parts(names_in(self.descriptor), self._name) if self.descriptor >= 0 else set()
 
     def make(self) -> None:
         """Create the directory and its missing parents, and lock it; no effect if it is locked already.
@@ -198,7 +198,10 @@ class Directory:
 
     def unmake(self) -> None:
         """Remove the database files, and the directories that `make` created and locked."""
-        for name in os.listdir(self.descriptor):
+        if self._database >= 0:  # On NFS and FUSE, an open file would keep its directory from being removed.
+            database, self._database = self._database, -1
+            os.close(database)
+        for name in names_in(self.descriptor):
             if name.startswith(self._name):
                 os.unlink(name, dir_fd=self.descriptor)
         remove_empty(self._made)
@@ -218,7 +221,7 @@ class Directory:
         if not mode & _OTHERS:
             return
         own = {"machines", OUTCOMES_NAME, PLACE_NAME, RESIDENCE_NAME, SCRUBBED_NAME}
-        if set(os.listdir(self.descriptor)) - own == self.parts():
+        if set(names_in(self.descriptor)) - own == self.parts():
             try_chmod(self.descriptor, 0o700)
             if not os.fstat(self.descriptor).st_mode & _OTHERS:
                 _logger.warning("%s: other users could open it (mode %o); its mode is 700 now", self.path, mode)

@@ -11,7 +11,6 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
-import sys
 import threading
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
@@ -19,8 +18,9 @@ from functools import partial
 from typing import Final
 
 from raftplug._util import threads
+from raftplug._util.disks import UNLIMITED, DiskSpace
 from raftplug.errors import Unavailable
-from raftplug.storage.filesystem import create
+from raftplug.storage.filesystem import create, names_in
 from raftplug.system import sync_all, sync_data
 
 _MAX_READERS: Final = 64  # Descriptors kept open for `read_at`.
@@ -47,12 +47,15 @@ class Files:
 
     def names(self) -> list[str]:
         """Return all names, in no particular order."""
-        return os.listdir(self._directory)
+        return names_in(self._directory)
 
     def free(self) -> int:
-        """Return the free bytes of the file system.  A quota may allow fewer."""
-        found = os.statvfs(self._directory)
-        return found.f_bavail * found.f_frsize if found.f_blocks else sys.maxsize  # Some report no size.
+        """Return the free bytes of the file system, or `UNLIMITED` if they are unknown.  A quota may allow fewer."""
+        try:
+            disk = DiskSpace.reported(os.statvfs(self._directory))
+        except OSError:
+            return UNLIMITED
+        return disk.free if disk.total else UNLIMITED
 
     def identity(self, name: str) -> list[int]:
         """Return a file's inode, size, mtime and ctime, which change whenever the file is written to or replaced."""

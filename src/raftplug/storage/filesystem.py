@@ -74,6 +74,16 @@ def missing(path: str) -> list[str]:
     return found[::-1]
 
 
+def names_in(directory: int) -> list[str]:
+    """Return the current names in the directory with this descriptor, in no particular order.
+
+    The directory is opened anew, since POSIX lets a listing omit the files that were created after the descriptor was
+    opened.  btrfs does so, and tmpfs in some kernels.
+    """
+    with owner.opened(".", directory=directory) as descriptor:
+        return os.listdir(descriptor)
+
+
 def remove_empty(paths: Sequence[str]) -> None:
     """Remove those of the directories returned by `missing` that have been created and are empty."""
     for path in reversed(paths):

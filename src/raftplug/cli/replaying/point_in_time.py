@@ -76,7 +76,9 @@ class PointInTime:
     ) -> None:
         with os_errors(f"a scratch directory next to {directory}", "made"):
             above = os.path.dirname([*missing(directory), directory][0])
-            self.scratch = stack.enter_context(tempfile.TemporaryDirectory(prefix="raftplug-replay-", dir=above))
+            # NFS and FUSE cannot remove a directory while a state machine still has a deleted file in it open.
+            scratch = tempfile.TemporaryDirectory(prefix="raftplug-replay-", dir=above, ignore_cleanup_errors=True)
+            self.scratch = stack.enter_context(scratch)
             self._snapshots = tempfile.TemporaryFile(dir=self.scratch)  # noqa: SIM115
         stack.callback(self._close_snapshots)
         self.spans: list[Span] = []

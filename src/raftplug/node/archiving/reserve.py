@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import os
-import shutil
 from contextlib import suppress
 from typing import Final
 
+from raftplug._util.disks import DiskSpace
 from raftplug.errors import DiskFull
 from raftplug.node.archiving.backlog import BACKLOG_BYTES
 from raftplug.storage import filesystem
@@ -54,13 +54,12 @@ class Reserve:
         missing = filesystem.missing(archive)
         existing = os.path.dirname(missing[0]) if missing else archive
         inodes = Inodes.of(existing)
+        disk = DiskSpace.of(existing)
         if os.stat(existing).st_dev != os.stat(self._data_dir).st_dev:
-            with suppress(OSError):  # On a separate disk, archiving stops only when a write fails.
-                disk = shutil.disk_usage(existing)
-                self._warn_if_short(disk.free, disk.total, inodes)
+            # On a separate disk, archiving stops only when a write fails.
+            self._warn_if_short(disk.free, disk.total, inodes)
             return
 
-        disk = shutil.disk_usage(existing)
         if disk.free not in self._valid_for:
             self._measure(disk.free, disk.total)
         spare_inodes = inodes.free - inodes.margin(self._min_free_disk_bytes) - self._files

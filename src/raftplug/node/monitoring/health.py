@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raftplug._base.ids import Id
 from raftplug._base.settings import Settings
+from raftplug._util.disks import DiskSpace
 from raftplug._util.reporters import Certificate, Reporter
 from raftplug._util.threads import Executor
 from raftplug.node.group_commit import COMMITTING
@@ -154,12 +155,13 @@ class Health:
 
     def _measure(self) -> None:
         """Read the file system's size and flags.  That may block, so it runs in the storage's thread."""
+        disk, inodes = DiskSpace(), Inodes()  # If the call fails, old figures must not keep a warning alive.
         with suppress(OSError):
             found = os.statvfs(self.host.data_dir or "")
             self._is_read_only = bool(found.f_flag & os.ST_RDONLY)
-            self._inodes = Inodes.reported(found)
-            if found.f_blocks:  # Some file systems have no size.
-                self._disk = {"free": found.f_bavail * found.f_frsize, "total": found.f_blocks * found.f_frsize}
+            disk, inodes = DiskSpace.reported(found), Inodes.reported(found)
+        self._disk = disk._asdict() if disk.total else None
+        self._inodes = inodes
         self._is_measuring = False
 
     def fields(self) -> dict[str, Any]:
