@@ -217,3 +217,11 @@ def test_a_write_whose_temporary_file_reaches_a_file_size_limit_resumes_once_it_
         resource.prlimit(node.process.pid, resource.RLIMIT_FSIZE, limits)
         done.result(120)
         assert stale_rows(client) == [[3000]]
+
+
+def test_a_full_disk_whose_free_space_is_unknown_raises_out_of_space_and_allows_a_rebuild(newest, monkeypatch):
+    monkeypatch.setattr(files.TemporaryChecksums, "write_range", Mock(side_effect=apsw.FullError))
+    monkeypatch.setattr(shutil, "disk_usage", Mock(side_effect=OSError("statvfs is not implemented")))
+    with pytest.raises(OutOfSpace) as raised:
+        newest(SORTING_WRITE, steps=10**8)
+    assert raised.value.reset()
