@@ -406,7 +406,7 @@ DJANGO = """
 import sys, django, sqlalchemy
 from django.conf import settings
 from django.core.management import call_command
-from django.db import transaction
+from django.db import connection, transaction
 
 database = {"ENGINE": "raftplug_sqlite.django", "NAME": "sqlite", "OPTIONS": {"url": sys.argv[1]}}
 settings.configure(DATABASES={"default": database}, INSTALLED_APPS=["django.contrib.contenttypes"])
@@ -416,6 +416,8 @@ from django.contrib.contenttypes.models import ContentType
 READ = """
 with transaction.atomic():
     print(ContentType.objects.count())
+connection.get_connection_params()  # As Sentry does for each query.  It resets `transaction_mode`.
+with transaction.atomic():
     with transaction.atomic():
         assert ContentType.objects.count() == 1
 with sqlalchemy.create_engine("sqlite+raftplug:///sqlite?url=" + sys.argv[1]).begin() as db:

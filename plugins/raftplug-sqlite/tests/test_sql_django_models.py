@@ -101,6 +101,7 @@ with Node("n1", peers=["n1"], url="memory://shop", state_machine=Machine, data_d
     for autocommit in (True, False):
         for alias in on_entry | later:
             transaction.set_autocommit(autocommit, alias)
+            connections[alias].get_connection_params()  # As Sentry does for each query.  It resets `transaction_mode`.
             with transaction.atomic(alias):
                 assert is_turn_taken() == (alias in on_entry), (alias, autocommit)
                 connections[alias].cursor().execute("insert into t values(1)")

@@ -188,6 +188,7 @@ class DatabaseWrapper(sqlite.DatabaseWrapper):
     transaction_mode: str | None
     _has_begun = False  # True from the BEGIN of `atomic()` until autocommit is set again.
     _postpones_turn = False  # Whether `atomic()` takes the turn to write at its first statement, not on entry.
+    _is_read_only = False  # Whether the client's key lacks the right to write.
 
     @cached_property
     def wrap_database_errors(self) -> _ErrorWrapper:
@@ -198,6 +199,15 @@ class DatabaseWrapper(sqlite.DatabaseWrapper):
         """Whether this is a local test database rather than a group."""
         name = str(self.settings_dict["NAME"])
         return bool(self.is_in_memory_db() or (os.path.isabs(name) and name.endswith(_TEST_SUFFIX)))
+
+    @property
+    def _mode(self) -> str:
+        """How `atomic()` begins.
+
+        `transaction_mode` alone does not say, because `get_connection_params` resets it to the value in OPTIONS, or to
+        None.  Sentry calls that method for every query.
+        """
+        return "DEFERRED" if self._is_read_only else self.transaction_mode or "IMMEDIATE"
 
     @async_unsafe
     def get_new_connection(self, conn_params: dict[str, Any]) -> Any:
@@ -221,7 +231,8 @@ class DatabaseWrapper(sqlite.DatabaseWrapper):
         connection = dbapi.connect(group=name, **{"foreign_keys": True, **options})
         # A client without write permission cannot take the write lock, as IMMEDIATE would.  It has no need to either,
         # since a transaction that never writes cannot fail on a write conflict.
-        if connection._session._client.is_read_only:
+        self._is_read_only = connection._session._client.is_read_only
+        if self._is_read_only:
             self.transaction_mode, self._postpones_turn = "DEFERRED", False
         for command in self.init_commands:
             connection.execute(command)
@@ -252,7 +263,7 @@ class DatabaseWrapper(sqlite.DatabaseWrapper):
             cursor.execute("BEGIN")
             self.connection._session.reserve()
         else:
-            cursor.execute(f"BEGIN {self.transaction_mode}")
+            cursor.execute(f"BEGIN {self._mode}")
 
     def _savepoint(self, sid: str) -> None:
         """Set a savepoint.
@@ -262,7 +273,7 @@ class DatabaseWrapper(sqlite.DatabaseWrapper):
         """
         super()._savepoint(sid)
         connection = self.connection
-        if not isinstance(connection, dbapi.Connection) or self._postpones_turn or self.transaction_mode == "DEFERRED":
+        if not isinstance(connection, dbapi.Connection) or self._postpones_turn or self._mode == "DEFERRED":
             return
         with self.wrap_database_errors, connection._translated():
             connection._wait(connection._session.take_reserved_turn())
