@@ -1,7 +1,8 @@
 """Celery's integration tests with this broker and backend: `python celery_suite.py CHECKOUT [PYTEST OPTIONS]`.
 
-CHECKOUT is Celery's repository at the tag of the installed version; its package has no tests.  They need pydantic
-and cryptography.  Many are skipped unless the backend's URL begins with "redis", so it gets such a name here.
+CHECKOUT is Celery's sdist or repository, of the installed version.  The tests need pydantic and cryptography.  Many
+are skipped unless the backend's URL begins with "redis", so it gets such a name here.  With PEER=1, they run with
+Celery's own Redis broker and backend instead, for comparison.
 """
 
 import os
@@ -13,8 +14,8 @@ from pathlib import Path
 
 import redis
 
-# The other files configure their own brokers and backends.
-FILES = ("test_canvas.py", "test_tasks.py", "test_inspect.py", "test_security.py", "test_dedup_chain_dispatch.py")
+# The other files configure their own brokers and backends.  Each release has only some of these.
+FILES = ("canvas", "group_chains", "tasks", "inspect", "security", "dedup_chain_dispatch")
 EXCLUDED = {
     "test_group_results_in_chain": "is marked as timing out, and passes here",
     "test_nested_chain_group_lone": "is marked as timing out, and passes here",
@@ -51,6 +52,8 @@ if __name__ == "__main__":
             "REDIS_PORT": str(server.port),
             "PYTHONPATH": os.pathsep.join(filter(None, [str(Path(__file__).parent), os.environ.get("PYTHONPATH")])),
         }
+        if os.environ.get("PEER"):
+            environment |= {"TEST_BROKER": server.url, "TEST_BACKEND": server.url}
         chosen = ["-k", f"not ({' or '.join(f'({each})' for each in EXCLUDED)})"]
         options = [
             "-q",
@@ -66,5 +69,6 @@ if __name__ == "__main__":
             *chosen,
             *sys.argv[2:],
         ]
-        command = [sys.executable, "-m", "pytest", *options, *(f"t/integration/{each}" for each in FILES)]
+        files = [f"t/integration/test_{each}.py" for each in FILES]
+        command = [sys.executable, "-m", "pytest", *options, *(f for f in files if Path(sys.argv[1], f).exists())]
         sys.exit(subprocess.call(command, cwd=sys.argv[1], env=os.environ | environment))

@@ -97,6 +97,13 @@ if "QUEUE_TASKS" in os.environ:
     recipe = json.loads(os.environ["QUEUE_TASKS"])
     app = make(**recipe)
 
+    @signals.before_task_publish.connect
+    def die_at_callback(sender, **_):
+        """If the file "die" exists, kill the first process that publishes the task "length"."""
+        if sender == "length" and (file := Path(recipe["directory"], "die")).exists():
+            file.unlink()
+            os.kill(os.getpid(), signal.SIGKILL)
+
     @signals.worker_process_init.connect
     @signals.worker_process_shutdown.connect
     def linger(signal, **_):

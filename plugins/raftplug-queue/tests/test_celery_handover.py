@@ -11,6 +11,7 @@ import pytest
 from billiard.pool import ApplyResult
 from celery import bootsteps
 from celery.concurrency.asynpool import AsynPool
+from raftplug_queue import calls
 from raftplug_queue.celery.handover import Handover
 from test_celery_broker import connect
 
@@ -79,6 +80,18 @@ def test_only_as_many_starts_are_committed_as_processes_are_free(worker, jobs):
         worker.receive(label)
         worker.turn()
     assert worker.executed == [0, 1] and after_closing(worker, jobs) == (2, 2)
+
+
+def test_starts_for_all_free_processes_share_one_log_entry(worker, monkeypatch):
+    for label in range(8):
+        worker.receive(label)
+    worker.turn()
+    for _ in range(8):
+        worker.add_process()
+    monkeypatch.setattr(calls, "batch", entry := Mock(wraps=calls.batch))  # Each call builds one log entry.
+    worker.turn()
+    starts = [sum(request["op"] == "start" for request in call.args[0]) for call in entry.call_args_list]
+    assert [count for count in starts if count] == [8] and worker.executed == list(range(8))
 
 
 def test_task_that_needs_no_start_does_not_overtake_one_that_waits_for_a_process(worker):

@@ -77,6 +77,14 @@ def test_running_chord_completes_despite_a_drain_and_a_redis_restart_without_dat
         jobs.drain(False)
 
 
+def test_chord_callback_runs_once_although_the_process_that_publishes_it_is_killed(workers, make, tmp_path):
+    app = make(task_acks_late=True, task_reject_on_worker_lost=True)
+    (tmp_path / "die").touch()
+    result = chord([app.tasks["note"].si(label) for label in "abc"], app.tasks["length"].s(), app=app).delay()
+    workers.worker(app, "one", "-c1", "--without-mingle")
+    assert result.get(60) == 3 and labels(tmp_path) == list("abcc")
+
+
 @pytest.mark.parametrize(("pool", "late"), [("prefork", False), ("gevent", True)])
 def test_task_time_limits_exclude_outage_time_but_still_stop_endless_tasks(
     cluster, workers, make, tmp_path, pool, late

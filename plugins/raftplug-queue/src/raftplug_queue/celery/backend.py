@@ -14,7 +14,7 @@ from time import monotonic
 from typing import Any, Final
 from uuid import uuid4
 
-from celery import exceptions, states
+from celery import VERSION, exceptions, states
 from celery.backends.base import KeyValueStoreBackend
 from celery.result import GroupResult, allow_join_result
 from kombu.exceptions import EncodeError
@@ -29,6 +29,7 @@ from raftplug_queue.celery import parts, publishing, sendings, stalls, worker
 from raftplug_queue.celery.broker import Broker, broker_of
 from raftplug_queue.celery.options import Options, options_of, parse, warn_once
 from raftplug_queue.celery.transport import Transport
+from raftplug_queue.machine.chords import MIN_LIFETIME_US
 from raftplug_queue.machine.requests import MAX_U32, MAX_VALUE, SECOND
 
 _logger = logging.getLogger("raftplug.queue")
@@ -198,7 +199,9 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]  # Celery ships no ty
         """
         broker, answers = self._broker, queue.SimpleQueue[tuple[dict[str, int], Future, bool]]()
         ids = {_name(self.get_key_for_task(id)): id for id in task_ids}
-        until = monotonic() + timeout if timeout else math.inf
+        if not timeout and VERSION < (5, 7):  # From Celery 5.7 on, 0 means "do not wait" instead of "no limit".
+            timeout = None
+        until = math.inf if timeout is None else monotonic() + timeout
 
         def ask(serials: dict[str, int], waits: bool) -> None:
             query = {"op": "changed", "keys": list(serials), "serials": list(serials.values())}
@@ -255,7 +258,11 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]  # Celery ships no ty
         group_id, members = header_result_args
         self._open(group_id, body)
         if type(members) in (list, tuple) and any(isinstance(each, GroupResult) for each in members):
-            self.app.GroupResult(*header_result_args).save(backend=self)
+            # The header must last as long as the chord can.  The chord waits one lifetime for its first result, and
+            # keeps that result for another.
+            ttl = self._ttl and min(2 * max(self._ttl, MIN_LIFETIME_US), MAX_U32 * SECOND)
+            data = self.encode({"result": self.app.GroupResult(*header_result_args).as_tuple()})
+            self._write("set", self.get_key_for_group(group_id), data, ttl=ttl)
 
     def _open(self, group_id: str, body: Any) -> None:
         """Choose the key under which a chord's state is stored.
@@ -282,17 +289,23 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]  # Celery ships no ty
     def add_to_chord(self, chord_id: str, result: Any) -> None:
         self._write("resize", self._chord_key(chord_id, worker.running()), add=1)
 
+    def _record_part(self, request: Any, state: str, result: Any) -> bool:
+        """Record the result of one of a chord's tasks, only once.  Return whether the callback must be published."""
+        if not (request.group and request.id):
+            return False
+        data = self.encode([request.group_index, request.id, state, self.encode_result(result, state)])
+        return bool(self._write("join", self._chord_key(request.group, request), data, member=_name(str(request.id))))
+
     def on_chord_part_return(self, request: Any, state: str, result: Any, **_: Any) -> None:
         """Record the result of one of a chord's tasks.  If the chord is now complete, publish its callback."""
-        if not (request.group and request.id):
+        if not self._record_part(request, state, result):
             return
         broker, key = self._broker, self._chord_key(request.group, request)
-        data = self.encode([request.group_index, request.id, state, self.encode_result(result, state)])
-        if not self._write("join", key, data, member=_name(request.id)):
-            return
         callback = self.app.signature(request.chord)
+        header = None
         try:
-            results = self._results_of(key, request.group)
+            header = GroupResult.restore(request.group, backend=self, app=self.app)
+            results = self._results_of(key, header)
         except Exception as error:
             _logger.exception("chord %s has failed: %r", request.group, error)
             failure = error if isinstance(error, exceptions.ChordError) else _failed(f"Join error: {error!r}", error)
@@ -310,15 +323,17 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]  # Celery ships no ty
                     return
         while broker.write({"op": "finish", "key": key}):
             pass
+        # Let the header expire as a result does.  Do that last, since a task that runs again may still need it.
+        if header is not None:
+            header.save(backend=self)
 
-    def _results_of(self, key: str, group_id: str) -> list[Any] | None:
+    def _results_of(self, key: str, header: Any) -> list[Any] | None:
         """Return the results of a chord's tasks in order, or None if another worker has already published the callback.
 
-        Raises an exception if one of the tasks has failed.
+        `header` is the chord's saved `GroupResult`, or None if it has no nested groups.  Raises an exception if one of
+        the tasks has failed.
         """
         broker, members, first = self._broker, [], ""
-        if (header := GroupResult.restore(group_id, backend=self, app=self.app)) is not None:
-            return self._join(header)
         while (page := broker.read({"op": "members", "key": key, "first": first})) is not None:
             rows, first = page
             members += [parts.read(broker, name, rest) for name, *rest in rows]
@@ -327,12 +342,30 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]  # Celery ships no ty
         if page is None or None in members:
             return None
         found = sorted(map(self.decode, reversed(members)), key=lambda each: math.inf if each[0] is None else each[0])
+        if header is not None:
+            return self._nested_results(header, {id: (state, value) for _, id, state, value in found})
         results = []
         for _, id, state, value in found:
             results.append(self.exception_to_python(value) if state in states.EXCEPTION_STATES else value)
             if state in states.PROPAGATE_STATES:
                 raise _failed(f"Dependency {id} raised {results[-1]!r}", results[-1])
         return results
+
+    def _nested_results(self, header: Any, copies: dict[str, tuple[str, Any]]) -> list[Any]:
+        """Return a chord's results in the shape of its `header`.  Raises if one of the tasks has failed.
+
+        `copies` has the state and the result that each task has recorded in the chord.  They take precedence, since the
+        tasks' own results may have expired.  But a task that has failed may have succeeded in a later run, which only
+        its own result shows.
+        """
+        tasks = list(_tasks_in(header))
+        if any(task.id not in copies for task in tasks):
+            return self._join(header)
+        by_id = {id: value for id, (state, value) in copies.items() if state == states.SUCCESS}
+        if failed := [task for task in tasks if task.id not in by_id]:
+            later = self._join(self.app.GroupResult(header.id, failed))
+            by_id.update(zip((task.id for task in failed), later, strict=True))
+        return _nested(header, by_id)
 
     @stalls.waiting
     def _join(self, header: Any) -> list[Any]:
@@ -346,6 +379,17 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]  # Celery ships no ty
                 if not header.ready():
                     raise
             return list(header.join(propagate=True))
+
+
+def _tasks_in(group: Any) -> Iterator[Any]:
+    """Yield the `AsyncResult` of each task in a `GroupResult`, at any depth."""
+    for each in group.results:
+        yield from _tasks_in(each) if isinstance(each, GroupResult) else [each]
+
+
+def _nested(group: Any, by_id: dict[str, Any]) -> list[Any]:
+    """Return the tasks' results as lists that are nested like the `GroupResult`."""
+    return [_nested(each, by_id) if isinstance(each, GroupResult) else by_id[each.id] for each in group.results]
 
 
 def _left(until: float) -> float:

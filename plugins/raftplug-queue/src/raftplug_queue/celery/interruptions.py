@@ -3,9 +3,9 @@
 While the queue is unavailable, a task that publishes its retry or its successor has to wait: a *stall*.  If a time
 limit interrupted the task then, Celery would acknowledge it, and that work would be lost.  So each limit is postponed
 by the time that the task has stalled, which stalls.py measures.  Likewise a task that is cancelled at a shutdown is not
-acknowledged, so that it returns to the queue.
+acknowledged, so that it returns to the queue.  And the death of a pool process does not lose a chord.
 
-Celery has no hook for either, so this module patches its classes.  Each patch first checks with `are_unchanged` that
+Celery has no hooks for these, so this module patches its classes.  Each patch first checks with `are_unchanged` that
 the members which it relies on exist.  If they do not, it logs a warning and leaves Celery as it is.
 """
 
@@ -19,7 +19,7 @@ from time import monotonic
 from typing import Any, Final
 
 from billiard import RawArray, current_process
-from celery import signals
+from celery import VERSION, signals
 from celery.utils.log import current_process_index
 from kombu.utils.compat import detect_environment
 
@@ -57,8 +57,9 @@ def _stalls_of(process: Any) -> Stalls | None:
 
 @cache
 def _patch() -> None:
-    """Apply the cancellation patch, and the patches for the pool in use.  Runs only once."""
+    """Apply the patches for cancellations and chords, and those for the pool in use.  Runs only once."""
     _keep_cancelled()
+    _keep_chords()
     if detect_environment() == "gevent":
         _acknowledge_at_shutdown()
         _postpone_in_gevent()
@@ -82,6 +83,43 @@ def _keep_cancelled() -> None:
         return original_cancel(request, *arguments, **options)
 
     request_class.cancel = cancel
+
+
+def _keep_chords() -> None:
+    """Keep Celery 5.7 from losing a chord if a pool process dies after it has stored a task's success.
+
+    Celery acknowledges such a task, so record its result in the chord.  If the callback is then due, let the task run
+    again where its settings allow that.  Publishing the callback here would load all results into the worker's main
+    process, which may be just what has killed the pool process.
+    """
+    needed = "_success_was_stored(self)", "_context", "chord"
+    if VERSION < (5, 7) or not are_unchanged("celery.worker.request:Request", *needed, otherwise="chords may be lost"):
+        return
+    request_class = import_module("celery.worker.request").Request
+    original = request_class._success_was_stored
+
+    @wraps(original)
+    def success_was_stored(request: Any) -> Any:
+        meta = original(request)
+        record_part = getattr(request.task.backend, "_record_part", None)  # Only raftplug's backend has it.
+        if not (meta and request.chord and record_part):
+            return meta
+        try:
+            is_callback_due = record_part(request._context, meta["status"], meta["result"])
+        except Exception:  # It must not end the worker.  Another run of the task records the result instead.
+            _logger.exception("the result of the lost task %s was not recorded in its chord", request.id)
+            is_callback_due = True
+        return False if is_callback_due and _runs_again_if_lost(request) else meta
+
+    request_class._success_was_stored = success_was_stored
+
+
+def _runs_again_if_lost(request: Any) -> bool:
+    """Return whether Celery 5.7 retries or requeues a task whose process has died, instead of failing it."""
+    task = request.task
+    if task.retry_on_worker_lost:
+        return task.max_retries is None or bool(request._context.retries < task.max_retries)
+    return bool(task.acks_late and task.reject_on_worker_lost)
 
 
 def _acknowledge_at_shutdown() -> None:

@@ -23,7 +23,7 @@ from raftplug import ApplyContext
 from raftplug_queue.machine.requests import PAGE_BYTES, SECOND
 from raftplug_queue.machine.values import Value, Values
 
-_MIN_LIFETIME_US: Final = 7 * 86_400 * SECOND  # A chord that waits for members outlasts short-lived results.
+MIN_LIFETIME_US: Final = 7 * 86_400 * SECOND  # A chord that waits for members outlasts short-lived results.
 _FINISHED_LIFETIME_US: Final = 86_400 * SECOND
 _PAGE_MEMBERS: Final = 500
 
@@ -167,4 +167,4 @@ def _expiry(at: ApplyContext, ttl: int) -> int:
     """
     if not ttl:
         return 0
-    return at.time_us + max(ttl, _MIN_LIFETIME_US)
+    return at.time_us + max(ttl, MIN_LIFETIME_US)
