@@ -21,6 +21,8 @@ from raftplug.facade import Steps
 from raftplug.outcomes import was_executed
 from raftplug_sqlite.client import _Calls, guarded
 from raftplug_sqlite.errors import TransactionEnded, exception_of, refusal
+from raftplug_sqlite.mistakes import warn_once
+from raftplug_sqlite.own_transactions import OwnTransactions
 from raftplug_sqlite.results import Result, ended, failure, nothing
 from raftplug_sqlite.savepoints import VERBS, Savepoints
 from raftplug_sqlite.syntax import verb_of
@@ -32,6 +34,11 @@ _MOVES = 3
 _READER_WAITS_S = 5.0
 _LOG_WAITS_S = 0.05
 _LOST = "its snapshot was lost, by a crash of nodes or at a limit, and its reads have changed; roll back and retry"
+_OWN_WAIT = (
+    "a read has waited for a write transaction that the same thread or task has open on another connection, and all "
+    "other writers have waited too: read on the transaction's connection, or at READ COMMITTED"
+)
+_own_transactions: "OwnTransactions[Session]" = OwnTransactions()
 
 
 class Session(_Calls):
@@ -219,12 +226,22 @@ class Session(_Calls):
             with suppress(sqlite3.OperationalError):
                 ticket = yield from self._turn(self._deadline(_READER_WAITS_S), is_writer=False, patience=patience)
                 return ticket, ticket >= FIRST_LOCAL
+            with suppress(Exception):  # The program's logging handler may raise.
+                self._warn_of_own_writer()
         elif self._overtaken is not None and not self._overtaken.done() and (local := (yield from self._local_view())):
             return local["ticket"], True
         if answer := (yield from self._take({"op": "begin", "view": True})):
             yield from self._renew_if_due(answer["ticket"], self._deadline(_READER_WAITS_S))
             return answer["ticket"], True
         return (yield from self._turn(self._deadline(), patience=patience)), False
+
+    def _warn_of_own_writer(self) -> None:
+        """After a read has waited in vain for the turn, warn if the caller itself holds the turn in another session."""
+        database = self._client.group, self._client.cluster_id
+        for other in _own_transactions:
+            is_writer = other.must_wait and not other._is_view
+            if is_writer and (other._client.group, other._client.cluster_id) == database:
+                warn_once(_OWN_WAIT)
 
     def _await_ticket(self, future: Any, transition: Result) -> Steps[Any]:
         """Wait for `future`, the response to a `transition` that begins a transaction, and return the response.
@@ -256,6 +273,10 @@ class Session(_Calls):
             answer: Result = yield self._read({"op": "view"}, "linearizable")
             return answer if answer["ticket"] else None
         return None
+
+    def _enter(self, ticket: int, setting: bool | None, blocks: bool) -> None:
+        super()._enter(ticket, setting, blocks)
+        _own_transactions.add(self)
 
     def _enter_reading(self, ticket: int, is_view: bool) -> None:
         self._leave()
