@@ -10,6 +10,7 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 import sqlalchemy as sa
@@ -296,6 +297,22 @@ def test_queuing_again_does_not_restart_the_timeout(open_one, slow, start, monke
         statement.result()
     blocker.rollback()
     assert values(blocker) == [2]
+
+
+def test_a_writer_that_gives_up_behind_a_statement_releases_its_late_ticket(three, open_one, slow, start):
+    slow.seconds = 60
+    statement = start(open_one(autocommit=True).execute, INCREMENT + SLOW)
+    until_running(slow, 3)
+    session = (db := open_one(timeout=TIMEOUT_S))._session
+    # The request outlasts the wait, as it does when a writer queues again with little time left.
+    session._deadline = time.monotonic
+    session._propose = Mock(wraps=session._propose)
+    with pytest.raises(sqlite3.OperationalError, match="database is locked"):
+        db.execute("begin immediate")
+    slow.is_over.set()
+    statement.result()
+    wait_until(lambda: three.client.read({"op": "transactions"}) == [], "the ticket has left the queue")
+    assert [call.args[0]["op"] for call in session._propose.call_args_list] == ["begin", "rollback"]
 
 
 def test_begin_immediate_fails_if_it_cannot_confirm_a_late_ticket_in_time(open_one, slow, start, monkeypatch):

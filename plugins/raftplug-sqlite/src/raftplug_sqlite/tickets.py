@@ -12,8 +12,8 @@ import math
 import os
 import socket
 import sqlite3
-import threading
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
@@ -22,7 +22,7 @@ from typing import Any
 
 from raftplug import Client, Future, arguments
 from raftplug.errors import RaftplugError, TransitionFailed, Unavailable
-from raftplug.facade import Steps
+from raftplug.facade import Steps, is_interrupt
 from raftplug.kit import forks
 from raftplug.kit.closing import finish_before_close
 from raftplug.outcomes import executed_as
@@ -50,9 +50,32 @@ def _pass_on(outcome: Future[Any], done: Future[Any]) -> None:
         outcome.set_exception(error)
 
 
+def _woken_by(future: Any) -> tuple[Future[None], Callable[..., None]]:
+    """Return a future that completes when `future` does, and a thread-safe function that completes it earlier."""
+    woken: Future[None] = Future()
+    calls = count()
+
+    def wake(_: object = None) -> None:
+        if not next(calls):
+            woken.set_result(None)
+
+    future.when_done(wake)
+    return woken, wake
+
+
+def _block_on(future: Any, seconds: float) -> None:
+    """Block until `future` is done, but for at most `seconds`."""
+    try:
+        future.exception(seconds)
+    except TimeoutError as error:
+        if is_interrupt(error):  # Raised by the program's signal handler.
+            raise
+
+
 class Tickets(Pages):
     """Takes, renews and releases tickets.  A base class of `Database`.  Deadlines are `time.monotonic` values."""
 
+    _is_async = False  # Whether the methods run in an asyncio event loop.
     _asked: list[Future[Any]]  # The running method's requests for tickets.
     _renewed_at = 0.0  # When the request was sent that created the latest ticket, or last renewed it while it waited.
 
@@ -204,23 +227,24 @@ class Tickets(Pages):
         return seconds >= self._timeout_s() or (yield from self._ends_within(future, seconds))
 
     def _ends_within(self, future: Any, seconds: float) -> Steps[bool]:
-        """Wait for `future` for at most `seconds`, and return whether it is done.  Do not raise its error."""
-        woken: Future[None] = Future()
-        calls = count()
+        """Wait for `future` for at most `seconds`, and return whether it is done.  Do not raise its error.
 
-        def wake(_: object = None) -> None:
-            if not next(calls):
-                woken.set_result(None)
-
+        A node offers no timer.  To avoid a thread for each wait, use the caller's own thread or event loop then.
+        """
         seconds = max(seconds, 0)
-        future.when_done(wake)
         if isinstance(self._target, Client):
+            woken, wake = _woken_by(future)
             self._target.sleep_async(seconds, then=wake)
-        else:  # A node offers no timer.
-            timer = threading.Timer(seconds, wake)
-            timer.daemon = True
-            future.when_done(lambda _: timer.cancel())
-            with suppress(RuntimeError):  # No thread can start while the interpreter exits.  Then wait without a limit.
-                timer.start()
-        yield woken
+            yield woken
+        elif self._is_async:
+            import asyncio  # Blocking programs need not load it.
+
+            woken, wake = _woken_by(future)
+            timer = asyncio.get_running_loop().call_later(seconds, wake)
+            try:
+                yield woken
+            finally:
+                timer.cancel()
+        else:
+            _block_on(future, seconds)
         return bool(future.done())
