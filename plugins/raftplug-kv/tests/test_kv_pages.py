@@ -1,9 +1,12 @@
-"""Tests that `Pages` reads a limited range at the cost of its result, and sends a page limit only to its own node."""
+"""Tests that `Pages` reads a limited range at the cost of its result, and sends a page limit only to its own node.
+
+A `DistributedDict` reads its keys in pages too.
+"""
 
 from random import Random
 
 import pytest
-from raftplug_kv import AsyncKV, Machine, reads
+from raftplug_kv import KV, AsyncKV, DistributedDict, Machine, reads
 from raftplug_kv.etcd import Budget, Pages
 
 from raftplug.testing import VirtualCluster
@@ -92,3 +95,29 @@ def test_async_kv_applies_a_range_limit_itself_instead_of_sending_it_in_page_que
         answered.clear()
         assert len(cluster.run(store.prefix(b"large/", limit=limit))) == count
         assert {"limit" in query for _, query, _ in answered} == {False}
+
+
+@pytest.mark.parametrize("is_compacted", [False, True])
+def test_iterating_over_a_dict_reads_one_revision_and_no_value_unless_that_revision_is_compacted(
+    answered, monkeypatch, is_compacted
+):
+    monkeypatch.setattr(reads, "PAGE_BYTES", 200)
+    keys, ask, writes = [f"{number:02}" for number in range(30)], KV.ask, [1]
+
+    def ask_and_write_once(kv, query):
+        answer = ask(kv, query)
+        if query["op"] == "page" and writes:
+            writes.clear()
+            del documents["29"]
+            if is_compacted:
+                kv.compact(kv.revision())
+        return answer
+
+    with VirtualCluster(Machine) as cluster:
+        documents = DistributedDict(cluster.client, "d/")
+        documents.update(dict.fromkeys(keys, "x" * 50))
+        KV(cluster.client).put(b"e", b"another prefix")
+        monkeypatch.setattr(KV, "ask", ask_and_write_once)
+        assert list(iter(documents)) == (keys[:-1] if is_compacted else keys)
+    if not is_compacted:
+        assert len(answered) > 2 and {row[1] for _, _, page in answered for row in page["kvs"]} == {b""}

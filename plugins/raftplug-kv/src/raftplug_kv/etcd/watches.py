@@ -334,7 +334,8 @@ class Watches:
             cursor, found = answer
             answer = None
             if until is not None and found["revision"] > until:
-                cursor = [max(until + 1, watch.options.get("start_revision", 0))]
+                # Never move the cursor back: the watch may start later, or `_progress` may have sent later events.
+                cursor = [max(until + 1, watch.next_revision())]
                 in_time = (event for event in found["events"] if event[0][_MOD_REVISION] <= until)
                 found = {"revision": until, "events": [*in_time]}
             watch.query = {**watch.query, "cursor": cursor}
