@@ -1,4 +1,4 @@
-"""Real Redis deployments on loopback that can fail over: one server, Sentinel, and Redis Cluster.
+"""Real Redis deployments on loopback that can fail over: one server, Sentinel, Redis Cluster, and HAProxy.
 
 with Sentinel(tmp_path, access="tls") as shape:
     ...  # Use shape.url.
@@ -27,6 +27,22 @@ OLD_ACL = (  # Of release 0.3.0.
     "+xadd +xread +xinfo|stream +xtrim +expire +ping +select +asking +cluster|nodes"
 )
 SENTINEL_ACL = "on >PASSWORD -@all +sentinel|get-master-addr-by-name"
+
+_HAPROXY = """
+global
+    maxconn 500
+listen redis
+    bind 127.0.0.1:{port}
+    mode tcp
+    timeout connect 3s
+    timeout client 1h
+    timeout server 1h
+    option tcp-check
+    tcp-check send INFO\\ replication\\r\\n
+    tcp-check expect string role:master
+    server a 127.0.0.1:{a} check inter 1s
+    server b 127.0.0.1:{b} check inter 1s
+"""
 
 
 class Server:
@@ -189,3 +205,42 @@ class Cluster(_Replicated):
 
     def _knows_replica(self):
         return all(re.search(r"slave \w", each.says("CLUSTER", "NODES")) for each in self.servers)
+
+
+class BehindHAProxy(Single):
+    """A primary and its replica behind HAProxy, which sends only new connections to a new primary."""
+
+    def failover(self):
+        """Swap the roles with FAILOVER, which closes no connection."""
+        self.wait_for_replica()
+        self.primary.ask("FAILOVER")
+        self.primary, self.replica = self.replica, self.primary
+        wait_until(lambda: "role:master" in self.primary.says("INFO"), "the replica takes over")
+        self.wait_for_replica()
+
+    def break_replication(self):
+        """Leave the replica running without updates.  It still answers reads."""
+        self.replica.ask("REPLICAOF", "127.0.0.1", self.free_port())
+
+    def wait_for_replica(self):
+        wait_until(lambda: "master_link_status:up" in self.replica.says("INFO"), "the replica follows")
+        wait_until(lambda: "state=online" in self.primary.says("INFO"), "the primary knows its replica")
+
+    def _start(self):
+        self.primary = self.server()
+        self.replica = self.server(f"replicaof 127.0.0.1 {self.primary.port}")
+        port = self.free_port()
+        text = _HAPROXY.format(port=port, a=self.primary.port, b=self.replica.port)
+        (self.directory / "haproxy.cfg").write_text(text)
+        proxy = subprocess.Popen(["haproxy", "-q", "-db", "-f", "haproxy.cfg"], cwd=self.directory)
+        self.ending.callback(proxy.wait)
+        self.ending.callback(proxy.kill)
+        self.url = f"redis://127.0.0.1:{port}"
+        # HAProxy counts every server as up until its first check.
+        wait_until(lambda: all(_role_at(port) == "master" for _ in range(4)), "the proxy has found the primary")
+
+
+def _role_at(port):
+    with contextlib.suppress(redis.RedisError), redis.Redis("127.0.0.1", port, retry=Retry(NoBackoff(), 0)) as client:
+        return client.info("replication")["role"]
+    return None

@@ -33,8 +33,15 @@ from raftplug.transport.redis.wire import Wire
 
 _logger = logging.getLogger("raftplug")
 
+SETTLE_S: Final = 5.0
+"""The least age of a connection that is replaced because a proxy may by now lead to a better server."""
+
 _SLOWEST_BYTES_PER_S: Final = 32 << 10  # The slowest acceptable rate for a frame to drain from network buffers.
 _MAX_BACKOFF_S: Final = 0.2  # Less than an election timeout, so that a server restart causes no election.
+# There may be hundreds of clients, whose attempts would slow a failing server further.  So while a client sends
+# nothing, its backoff keeps growing, by this factor, which makes it about a tenth of the outage so far.
+_CLIENT_BACKOFF_FACTOR: Final = 1.1
+_MAX_CLIENT_BACKOFF_S: Final = 2.0
 _AT_ONCE: Final = 0.0  # A due time that is always in the past.
 _NO_ANSWER: Final = "the server does not answer"
 
@@ -121,6 +128,8 @@ class Connections:
         links = self._links()
         for link in self._survey.outdated(links, now):
             self.lose(link, "another server is the primary now", now)
+        if self._reads_from_replica() and now - self.reader.opened_at > SETTLE_S:
+            self.lose(self.reader, "another server is the primary now", now)
         for link in links:
             if link.wire is None:
                 self._continue_connecting(link, now)
@@ -173,6 +182,12 @@ class Connections:
         if reason:
             self._losses.lost(link.address, self._route.resolved(link.address, wire.peer), reason, now)
 
+    def hurry(self, now: float) -> None:
+        """Return to the short backoff, because a frame waits to be sent.  It may be the renewal of a lock."""
+        for link in self._links():
+            link.backoff_s = min(link.backoff_s, _MAX_BACKOFF_S)
+            link.retry_at = min(link.retry_at, now + _MAX_BACKOFF_S)
+
     def follow_key(self, key: bytes, now: float) -> None:
         """Connect to the server to which Redis Cluster has redirected `key`.  The route must already be updated."""
         if key == self._inbox.key:
@@ -199,6 +214,16 @@ class Connections:
 
     def _links(self) -> list[Link]:
         return [self.reader, *self.writers.values()]
+
+    def _reads_from_replica(self) -> bool:
+        """Return whether a proxy has sent the writer to the primary, but the reader to a replica.
+
+        No error would end that connection: a replica answers reads even after it has stopped replicating.
+        """
+        if self.single_writer is None or self.reader.wire is None:
+            return False
+        _, writer_wire = self.single_writer
+        return self.reader.wire.greeting("role") == "replica" and writer_wire.greeting("role") == "master"
 
     def _maintain_at_once(self) -> None:
         self.maintain_at = _AT_ONCE
@@ -258,7 +283,10 @@ class Connections:
 
     def _back_off(self, link: Link, reason: str, now: float) -> None:
         link.retry_at = now + link.backoff_s
-        link.backoff_s = min(link.backoff_s * 2, _MAX_BACKOFF_S)
+        if self._is_client and link.backoff_s >= _MAX_BACKOFF_S:
+            link.backoff_s = min(link.backoff_s * _CLIENT_BACKOFF_FACTOR, _MAX_CLIENT_BACKOFF_S)
+        else:
+            link.backoff_s = min(link.backoff_s * 2, _MAX_BACKOFF_S)
         self._problems.add(Fault.NO_CONNECTION, link.address, at_server(link.address, reason))
 
     def _replace_reader(self, address: str, now: float) -> None:

@@ -17,7 +17,7 @@ from raftplug._base.constants import COMMAND_BYTES, SMALL_BYTES
 from raftplug.core import RedisFastPath, take_sent
 from raftplug.transport.redis.command_kinds import FOR_QUEUED_READS, SENDS_FRAME, UNAWAITED, Command
 from raftplug.transport.redis.compaction import OVERTAKEN
-from raftplug.transport.redis.connections import Connections
+from raftplug.transport.redis.connections import SETTLE_S, Connections
 from raftplug.transport.redis.directory import Directory
 from raftplug.transport.redis.errors import NO_REDIS, Lost, at_server, reply_text
 from raftplug.transport.redis.frames import FRAME_FIELD, Frame
@@ -34,7 +34,7 @@ _ENTRY_ID: Final = re.compile(rb"\d{1,20}-\d{1,20}")
 _CLIENT_INBOX: Final = b"{~"  # Appears in the key of every client inbox, since client ids begin with "~".
 
 # Prefixes of error replies.  For `_NEEDS_RECONNECT`, a new connection may reach a usable server or log in again.
-_NEEDS_RECONNECT: Final = ("READONLY", "UNBLOCKED", "MASTERDOWN", "NOAUTH", "CLUSTERDOWN The cluster")
+_NEEDS_RECONNECT: Final = ("READONLY", "ERR READONLY", "UNBLOCKED", "MASTERDOWN", "NOAUTH", "CLUSTERDOWN The cluster")
 _REDIRECTS: Final = ("MOVED ", "ASK ")
 # Substrings of error replies.
 _NO_STREAM: Final = "no such key"
@@ -175,7 +175,10 @@ class Dispatcher:
             return
         reason = reply_text(text, key)
         self._problems.add(kind, key, at_server(link.address, reason))
-        if text.startswith(_NEEDS_RECONNECT):
+        # A former primary behind a proxy may say NOREPLICAS.  But so may the right server, so reconnect only rarely.
+        # Not with Redis Cluster, which redirects by itself, and where the reader may be on a healthy server.
+        is_fenced = text.startswith("NOREPLICAS") and not self._route.clustered and now - link.opened_at > SETTLE_S
+        if is_fenced or text.startswith(_NEEDS_RECONNECT):
             self._route.failed(link.address)
             self._connections.lose(link, reason, now)
             self._connections.lose(self._connections.reader, reason, now)

@@ -35,6 +35,10 @@ OTHER_MACHINE: Final = (
 )
 _TLS: Final = "TLS failed: does the server speak TLS on that port? (rediss:// does, redis:// does not)"
 _CLOSED: Final = "the connection was closed: is it a Redis, and is redis:// or rediss:// (TLS) right?"
+# A full server closes the connection before the TLS handshake, so it cannot give its reason.
+_CLOSED_WITH_TLS: Final = (
+    "the connection was closed: has the server reached its connection limit (maxclients), and does it speak TLS?"
+)
 _CLOSED_AND_EXPIRED: Final = "the connection was closed, and the TLS client certificate in ssl_certfile has expired"
 _CLOSES: Final = (ssl.SSLEOFError, ssl.SSLZeroReturnError, ConnectionResetError, BrokenPipeError)
 _NO_DATABASE: Final = "the server has no database of that number: correct the URL"
@@ -151,18 +155,21 @@ def os_text(error: OSError) -> str:
     return error.strerror or type(error).__name__
 
 
-def connect_text(error: BaseException, has_password: bool, certificate: str | None = None) -> str:
+def connect_text(error: BaseException, has_password: bool, certificate: str | None = None, is_tls: bool = False) -> str:
     """Return a message that explains why connecting, or the first command, failed.
 
     Args:
         error: the exception raised by redis-py, hiredis or a socket.
         has_password: whether the URL contains a password.
         certificate: the file of the TLS client certificate, if there is one.
+        is_tls: whether the connection uses TLS.
     """
     socket_error = _socket_error_behind(error)
     # A server that refuses a certificate sends an alert, and closes the connection.  The close is often noticed first.
     if isinstance(socket_error, _CLOSES) and certificate and _has_expired(certificate):
         return _CLOSED_AND_EXPIRED
+    if isinstance(socket_error, _CLOSES) and is_tls:
+        return _CLOSED_WITH_TLS
     if isinstance(socket_error, ConnectionResetError | BrokenPipeError):  # A TLS port does this to plain text.
         return f"{os_text(socket_error)}: if that port uses TLS, the URL must begin with rediss://"
     if socket_error is not None:

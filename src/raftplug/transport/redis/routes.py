@@ -191,7 +191,11 @@ class _SentinelRoute(Route):
                 connection.disconnect()
 
     def connect(self, address: str) -> Any:
-        return self._connect_to(self._find_primary(), "the sentinel")
+        primary = self._find_primary()
+        try:
+            return self._connect_to(primary, "the sentinel")
+        except Lost as error:  # The URL does not contain this address, and this host may have no route to it.
+            raise Lost(f"{error} (the sentinels name {_address_of(*primary)})") from None
 
     def _find_primary(self) -> Endpoint:
         """Query the sentinels until a majority agrees, and return the primary that most of them report.
@@ -426,8 +430,9 @@ def _has_password(options: dict[str, Any]) -> bool:
 def _open(connection_class: Any, options: dict[str, Any]) -> Any:
     """Open a redis-py connection and complete its handshake, or raise `Lost`."""
     connection = connection_class(**options)
+    is_tls = isinstance(connection, redis.SSLConnection)
     try:
-        with fork_gate.postponed() if isinstance(connection, redis.SSLConnection) else contextlib.nullcontext():
+        with fork_gate.postponed() if is_tls else contextlib.nullcontext():
             connection.connect()
         if is_fake(connection_class):
             return Bridge(connection)
@@ -436,7 +441,7 @@ def _open(connection_class: Any, options: dict[str, Any]) -> Any:
         is_connected_to_itself = is_tcp and sock.getsockname() == sock.getpeername()
     except Exception as error:  # A credential provider may raise anything.
         connection.disconnect()
-        raise Lost(connect_text(error, _has_password(options), options.get("ssl_certfile"))) from None
+        raise Lost(connect_text(error, _has_password(options), options.get("ssl_certfile"), is_tls)) from None
     if is_connected_to_itself:
         # No server is listening.  The kernel picked the server's port as the local port, so the socket connected
         # to itself.
