@@ -6,6 +6,7 @@ import io
 import os
 import shutil
 import tempfile
+from dataclasses import replace
 from itertools import pairwise
 from pathlib import Path
 
@@ -19,6 +20,8 @@ from raftplug.node.archiving import archiver, writer
 from raftplug.storage.archive.reader import ArchiveReader
 from raftplug.storage.pairs import Pairs
 from raftplug.testing import VirtualCluster
+from support.deployment import IDS, Deployment
+from support.replays import back_up
 
 
 class Counter(StateMachine):
@@ -242,6 +245,56 @@ def test_large_backlog_leaves_a_cramped_disk_and_is_still_archived(cluster, fold
             assert (node._runtime.storage.load("default").first < 20) == is_kept
     cluster.sleep(15)
     assert archived(folder) == list(range(100))
+
+
+@pytest.mark.parametrize("is_cramped", [True, False])
+@pytest.mark.parametrize("has_files", [True, False], ids=["archive worked before", "archive never worked"])
+def test_restart_that_loses_the_backlog_reports_archive_gap(tmp_path, monkeypatch, is_cramped, has_files):
+    monkeypatch.setattr(Pairs, "measure_space", lambda pairs: setattr(pairs, "scarce_bytes", 0 if is_cramped else None))
+    monkeypatch.setattr(archiver, "_CRAMPED_BACKLOG_BYTES", 500)
+    settings = Settings(archive_dir=tmp_path / "archive", snapshot_entries=20, keep_entries=2, min_free_disk_bytes=0)
+    with Deployment(tmp_path, peers=["n1"], settings=settings) as site:
+        with contextlib.nullcontext() if has_files else broken("full"):
+            site.start("n1").client().propose("before the backup")
+            site.client().record_backup(index=back_up(site, tmp_path / "a.backup")["a"])
+            with broken("full"):
+                for number in range(100):
+                    site.client().propose(number)
+                site.sleep(1)
+                site.kill("n1")
+        site.start("n1").sleep(15)
+        assert site.codes("n1") == ({"archive_gap"} if is_cramped else set())
+
+
+@pytest.mark.parametrize("end", ["stop", "kill"])
+def test_follower_that_restarts_just_after_installing_a_snapshot_reports_no_archive_gap(tmp_path, end):
+    with Deployment(tmp_path, settings=Settings(keep_entries=2, min_free_disk_bytes=0)) as site:
+        for id in IDS:  # With separate archives, the follower cannot see that the others have the entries.
+            site.start(id, settings=replace(site.file["settings"], archive_dir=tmp_path / f"archive-{id}"))
+        own = site.nodes["n3"].settings
+        site.client().transfer_leadership("n1")
+        site.sleep(15)
+        site.stop("n3")
+        for number in range(100):
+            site.client().propose(number)
+        site.sleep(15)
+        index = site.client().snapshot("n1")["index"]
+        site.start("n3", settings=own).until(lambda: site.nodes["n3"].status("a")["applied"] >= index)
+        assert site.nodes["n3"]._runtime.storage.load("a").first == index + 1
+        getattr(site, end)("n3")
+        site.start("n3", settings=own).client().propose("after the restart")
+        site.sleep(15)
+        assert site.codes("n3") == set()
+
+
+def test_archive_that_is_turned_on_later_reports_no_gap(tmp_path):
+    with Deployment(tmp_path, peers=["n1"], settings=Settings(snapshot_entries=20, keep_entries=2)) as site:
+        site.start("n1")
+        for number in range(50):
+            site.client().propose(number)
+        site.restart("n1", settings=Settings(archive_dir=tmp_path / "archive", min_free_disk_bytes=0))
+        site.sleep(15)
+        assert site.codes("n1") == set() and any((tmp_path / "archive").rglob("*.log"))
 
 
 @pytest.mark.slow

@@ -46,6 +46,8 @@ class _Group:
     """One group's archiving progress.  Times are monotonic µs, or NEVER.
 
     Attributes:
+        compacted_earlier: the last index that an earlier process compacted with a snapshot of its own.  0 once the
+            archive has been checked for those entries.
         waiting_since: when the backlog's oldest entry was copied, or slightly earlier.
         due_at: when the next write starts.
         writing_since: when the write in progress started.
@@ -58,6 +60,7 @@ class _Group:
 
     driver: Driver
     backlog: Backlog
+    compacted_earlier: int = 0
     waiting_since: int = NEVER
     due_at: int = NEVER
     writing_since: int = NEVER
@@ -96,8 +99,12 @@ class Archiver:
         """Create a group's replica by calling `make` with its `stored` data, start archiving it, and return it."""
         # Collect the old entries that were left on disk for the archive first, since `make` consumes the stored log.
         runs = runs_below_snapshot(stored, self._wall_us())
+        # A leader's snapshot replaces the whole stored log, but `deletable` keeps the last entry of a local one.
+        has_own_snapshot = stored.snapshot is not None and stored.first <= stored.snapshot.index
         driver = make(stored=stored)
         group = _Group(driver, Backlog(driver.raft, runs, self._wall_us()))
+        if has_own_snapshot:
+            group.compacted_earlier = group.backlog.first_unarchived() - 1
         self._groups[driver.group] = self._busy[driver.group] = group
         self._size += group.backlog.size
         return driver
@@ -134,15 +141,18 @@ class Archiver:
 
         `is_cramped` means that the disk hardly has space for the next snapshot.  A large backlog is then kept only in
         memory, because the archive must not take the space that writes need.
+
+        If unarchived entries are deleted, the entry at `index` stays.  It tells the next startup that the snapshot was
+        not a leader's, so that the entries were this node's to archive.
         """
         group = self._groups[name]
         self._copy_committed(group)
         self._advance(group, is_urgent=True)
         if group.backlog.copied < index:
             group.overflow = index
-            return index
+            return index - 1
         if is_cramped and self._size > _CRAMPED_BACKLOG_BYTES:
-            return index
+            return index - 1
         # Keep the last archived entry too, since each file starts with the checksum of the preceding entry.
         return max(0, min(index, group.backlog.first_unarchived() - 2))
 
@@ -255,6 +265,7 @@ class Archiver:
         if group.error:
             _logger.warning("group %s: the archive works again", group.driver.group)
         group.error = ""
+        self._report_lost_backlog(group)
         self._release(group, last)
         if group.backlog.runs:
             group.waiting_since = began
@@ -274,6 +285,16 @@ class Archiver:
         if reserve is not None and self._loop.now >= self._look_at and not self._worker.has_jobs():
             self._look_at = self._loop.now + _DISK_CHECK_INTERVAL_US
             self._worker.submit(partial(reserve.require_room, self._writer.directory, 0), lambda error: None)
+
+    def _report_lost_backlog(self, group: _Group) -> None:
+        """After the first write, report a gap if a restart has lost entries that were only in the backlog.
+
+        Entries that a backup covers do not matter.  Without a file or a backup, the archive has just been turned on.
+        """
+        compacted, group.compacted_earlier = group.compacted_earlier, 0
+        covered = max(self._writer.found.get(group.driver.group, 0), group.driver.membership.backups.last_index())
+        if 0 < covered < compacted:
+            self._report_gap(group, covered + 1, compacted)
 
     def _report_gap(self, group: _Group, first: int, last: int) -> None:
         group.dropped += last - first + 1

@@ -29,6 +29,9 @@ class ArchiveWriter:
         name: a hexadecimal string that distinguishes this data directory's files from those of all other writers.
         data_dir: the node's data directory, if it has one.
         min_free_disk_bytes: the setting of that name.
+
+    Attributes:
+        found: by group, the last index that earlier processes have archived, or 0.  The first write sets it.
     """
 
     def __init__(self, directory: str, name: str, data_dir: str | None, min_free_disk_bytes: int) -> None:
@@ -36,6 +39,7 @@ class ArchiveWriter:
         self._name = name
         self.reserve = None if data_dir is None else Reserve(data_dir, min_free_disk_bytes)
         self._owner = None if data_dir is None else owner.service_user(data_dir)
+        self.found: dict[str, int] = {}
         self._last: dict[str, int] = {}  # By group: the last index in this node's files.
 
     def write(self, cluster: bytes, group: str, runs: Iterable[Contents]) -> None:
@@ -47,7 +51,7 @@ class ArchiveWriter:
         if group not in self._last:
             files = files_in(os.path.join(self.directory, cluster.hex()), cluster, group)
             own = (file.last for file in files if file.path.endswith(f"-{self._name}.log"))
-            self._last[group] = max(own, default=0)
+            self._last[group] = self.found[group] = max(own, default=0)
         for contents in _as_files(_after(self._last[group], runs)):
             with filesystem.os_errors(self.directory, "written"):
                 if self.reserve is not None:
