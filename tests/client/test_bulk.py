@@ -296,3 +296,17 @@ def test_propose_many_on_the_client_thread_raises_without_proposing(hub: Any, no
         client._loop.call(wait, client)
         assert client.propose_many([1], 60) == [1]
     assert seen == [InvalidArgument] and node.executed == [1]
+
+
+@pytest.mark.parametrize(("size", "counts"), [(100_000, [10, 10, 5]), (1_500_000, [1] * 25)])
+def test_a_batch_has_at_most_one_mebibyte_or_one_request(size: int, counts: list[int]) -> None:
+    batches = []
+
+    def send(requests: list[Request]) -> None:
+        batches.append(len(requests))
+        for _, future, *_ in requests:
+            future.set_result(None)
+
+    for _ in gather(proposals([bytes(size)] * 25), send, Settings(), False):
+        pass
+    assert batches == counts

@@ -14,9 +14,11 @@ def test_writes_succeed_while_a_quorum_has_disk_space_for_the_log(seed, tmp_path
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [3, 6, 12, 452])
+@pytest.mark.parametrize("seed", [3, 6, 12, 26, 27, 452])
 def test_a_state_that_fits_keeps_accepting_writes_during_a_burst(seed, tmp_path):
     """The seeds have a single node, three nodes, and a large group beside a small one.
+
+    Seeds 26 and 27 fill the disk if the log is slowed only once the disk is cramped.
 
     In the last seed, a snapshot needs the space of journal files that were just created or emptied.
     """

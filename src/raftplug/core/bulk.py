@@ -28,6 +28,9 @@ Request = tuple[Any, ...]
 """The encoded request, its future, and any further values that the sending function needs."""
 # A batch may use a quarter of each limit.  So the two batches in flight leave half for the requests of other threads.
 _PARTS: Final = 4
+# Other clients' writes, such as renewals of locks, queue behind both batches.  A leader that is short of disk space may
+# write only 1 MB per second, so a batch is kept small.
+_MAX_BATCH_BYTES: Final = 1 << 20
 
 
 def proposals(transitions: Iterable[Any], method: object = None, sequence: int | None = None) -> Iterator[Request]:
@@ -120,7 +123,7 @@ def _error_of_all(first: RaftplugError, writes: list[Any]) -> RaftplugError:
 
 def _batches(requests: Iterable[Request], settings: Settings) -> Iterator[list[Request]]:
     most = min(WINDOW, max(1, settings.max_pending // _PARTS))
-    most_bytes = settings.max_uncommitted_bytes // _PARTS
+    most_bytes = min(_MAX_BATCH_BYTES, settings.max_uncommitted_bytes // _PARTS)
     batch: list[Request] = []
     size = 0
     for request in requests:

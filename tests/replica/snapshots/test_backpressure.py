@@ -10,6 +10,7 @@ import pytest
 from raftplug import Settings
 from raftplug._base.constants import NEVER
 from raftplug._machine.state_machine import StateMachine
+from raftplug.replica.snapshots import backpressure
 from raftplug.replica.snapshots.backpressure import Backpressure
 from raftplug.storage.snapshot_transfer import encode_request
 from support.world import IDS, World
@@ -211,3 +212,34 @@ def test_obsolete_pieces_on_a_short_disk_are_all_deleted_before_new_ones_are_sto
     first, second = store.part(is_space_short=True), store.part(is_space_short=True)
     assert (first.discard, first.pieces) == ([(7, 0, 100), (8, 0, 100)], [])
     assert (second.discard, len(second.pieces)) == ([], 1)
+
+
+def warnings_of_waits(caplog):
+    return [message for message in caplog.messages if "writes have waited" in message]
+
+
+@pytest.mark.parametrize(("hangs", "count"), [(True, 1), (False, 0)])
+def test_only_entries_that_wait_for_over_a_second_log_one_warning_with_the_free_space(core, caplog, hangs, count):
+    world = cluster(core, ["n1"], free=150 << 20)
+    world.control.hangs = hangs
+    begin_snapshot(world, "n1")
+    futures, began = propose(world, 50), world.now
+    world.until(lambda: world.now > began + 900_000)
+    assert warnings_of_waits(caplog) == []
+    for future in futures:
+        world.result(future)
+    assert len(warnings_of_waits(caplog)) == count
+    for warning in warnings_of_waits(caplog):
+        assert "only 150 MiB free; enlarge the disk" in warning
+
+
+def test_warning_of_long_waits_is_repeated_only_after_a_quiet_time(core, caplog, monkeypatch):
+    monkeypatch.setattr(backpressure, "_QUIET_US", 5_000_000)
+    world = cluster(core, ["n1"])
+    world.control.hangs = True
+    begin_snapshot(world, "n1")
+    for quiet_ms, count in (0, 1), (1_000, 1), (6_000, 2):
+        world.run(quiet_ms)
+        for future in propose(world, 40):
+            world.result(future)
+        assert len(warnings_of_waits(caplog)) == count

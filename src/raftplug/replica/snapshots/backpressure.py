@@ -16,7 +16,9 @@ burst is written in any case.  A lighter load never waits.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Final, NamedTuple
 
 from raftplug._base.constants import NEVER
@@ -24,6 +26,10 @@ from raftplug.replica.environment import Context
 from raftplug.replica.snapshots.snapshot_steps import debt_factor
 from raftplug.replica.snapshots.snapshots import Snapshots
 
+_logger = logging.getLogger("raftplug")
+
+_LONG_WAIT_US: Final = 1_000_000  # An entry that waits for longer causes a warning.
+_QUIET_US: Final = 600_000_000  # The warning is repeated only after this much time without a long wait.
 _BURST_SHARE: Final = 16  # A burst is `Settings.max_uncommitted_bytes` divided by this.
 _WRITE_SHARE: Final = 4  # One write has at most a burst divided by this.
 _TRICKLE_SHARE: Final = 8  # A burst divided by this is written in each election timeout, whatever the other limits say.
@@ -41,6 +47,37 @@ class _Origin(NamedTuple):
     slot: int
     taken: int
     last_index: int
+
+
+class _WaitWarning:
+    """Logs one warning when entries begin to wait for long.  Times are in µs."""
+
+    def __init__(self, context: Context) -> None:
+        self._context = context
+        self._timed = 0  # The index of the entry whose wait is being timed.
+        self._since = 0
+        self._quiet_until = 0
+
+    def turn(self, now: int, last_allowed: int) -> None:
+        """Time the newest entry until it is written, and then the next newest.  Warn if it is held back for long."""
+        raft = self._context.raft
+        if not raft.stable < self._timed <= raft.log.last_index:
+            self._timed = raft.log.last_index
+            self._since = now
+        # If some entries may be written, the disk's speed is the cause of the wait.
+        elif last_allowed <= raft.stable and now - self._since > _LONG_WAIT_US:
+            if now >= self._quiet_until:
+                with suppress(Exception):  # The program's logging handler may raise.
+                    self._warn()
+            self._quiet_until = now + _QUIET_US
+
+    def _warn(self) -> None:
+        _logger.warning(
+            "group %s: writes have waited for over a second, because the log is slowed until a snapshot frees space, "
+            "and the disk has only %s MiB free; enlarge the disk or free some space, or locks and leases may expire",
+            self._context.group,
+            f"{(self._context.environment.scarce_bytes() or 0) >> 20:,}",
+        )
 
 
 class Backpressure:
@@ -62,6 +99,7 @@ class Backpressure:
         self._burst_bytes = context.settings.max_uncommitted_bytes // _BURST_SHARE
         self._timeout_us = 1000 * context.settings.election_timeout_ms
         self._origin = _Origin(-1, 0, 0)
+        self._warning = _WaitWarning(context)
         self._trickle_after = 0  # The last durable index when the current election timeout began.
         self._trickle_until = 0  # When that timeout ends, in µs.
 
@@ -74,6 +112,7 @@ class Backpressure:
         last = self._last_allowed()
         if self._store.making is not None and last < raft.log.last_index:
             self._store.making.is_awaited = True
+        self._warning.turn(now, last)
         return last
 
     def deadline(self) -> int:
