@@ -161,3 +161,20 @@ async def race(cluster, rng, has_sink):
 def test_each_watch_gets_each_revision_once_and_in_order_whatever_its_stream_requests(seed, has_sink):
     with VirtualCluster(Machine) as cluster:
         cluster.run(race(cluster, random.Random(seed), has_sink))
+
+
+def test_only_the_event_at_the_compacted_revision_lacks_prev_kv():
+    async def watch():
+        kv, stream = AsyncKV(cluster.client, 60), Stream(random.Random(0))
+        revisions = [await kv.put(b"a/1", b"%d" % number) for number in range(4)]
+        await kv.compact(revisions[1])
+        await asyncio.sleep(20)  # The nodes free the history in the background.
+        stream.create(b"a/", revisions[1])
+        backend = Backend(cluster.nodes["n1"], "default", Responses(lambda value: value), Budget(print))
+        reader = asyncio.create_task(stream.read(Watches(backend, requires_leader=False, sink=stream)))
+        await asyncio.sleep(1)
+        reader.cancel()
+        return ["prev_kv" in event for response in stream.received for event in response.get("events", ())]
+
+    with VirtualCluster(Machine) as cluster:
+        assert cluster.run(watch()) == [False, True, True]
