@@ -1,10 +1,13 @@
-"""Shows whether memory, disk and Redis use level off under a mixed load.  Needs Linux, raftplug-kv and -primitives.
+"""Shows whether memory, disk and Redis use level off under a mixed load.  Needs Linux, openssl and all plugins.
 
-    python benchmarks/operations/soak.py --minutes 20
+    python benchmarks/operations/soak.py --minutes 30
 
 Three nodes with default settings and a memory cap (RLIMIT_DATA) share a Redis of 100 MB.  Paced clients overwrite and
 read large and small values, watch them and contend for a lock.  Short-lived clients close, or are killed with answers
-unread.  The exit code is 1 after an election, a failed request or growth.
+unread.  Others use the queue, SQL, a class and keyed objects, whose states have reference cycles.  The nodes' HTTP and
+gRPC listeners use TLS, and get health checks and failed handshakes.
+
+The exit code is 1 after an election, a failed request or growth.
 """
 
 from __future__ import annotations
@@ -14,26 +17,40 @@ import os
 import random
 import resource
 import signal
+import socket
+import ssl
 import subprocess
 import sys
+import tempfile
 import threading
 import time
 from collections import Counter
 from collections.abc import Callable
 from contextlib import ExitStack, closing, suppress
+from http.client import HTTPSConnection
 from pathlib import Path
 
 import click
+import raftplug_sqlite
 import redis
 from raftplug_kv import KV
 from raftplug_kv.client import prefix_end
 from raftplug_primitives import Lock
+from raftplug_queue import Jobs
 
+import raftplug
 from raftplug import Client
 from raftplug.cli.processes import LocalNodes
-from raftplug.transport.embedded_server import EmbeddedServer
+from raftplug.transport.embedded_server import EmbeddedServer, _free_port
+
+BENCHMARKS = str(Path(__file__).resolve().parents[1])
+sys.path.insert(0, BENCHMARKS)
+from operations.soak_classes import Cart, Shop  # noqa: E402
 
 NODES = ("n1", "n2", "n3")
+GROUPS = {name: name for name in ("kv", "primitives", "queue", "sqlite")}
+GROUPS |= {"shop": "operations.soak_classes:Shop", "carts": "operations.soak_classes:Carts"}
+SCHEMES = ("https", "etcd")
 PATIENCE_S = 30
 JUDGED_MINUTES = 12  # Before that, the history and the log have not been through enough compactions.
 GROWTH, NOISE_MB = 1.1, 3.0
@@ -49,13 +66,59 @@ os.kill(os.getpid(), signal.SIGKILL)
 """
 
 
+class Listeners:
+    """The HTTP and gRPC ports of all nodes, and their certificate."""
+
+    def __init__(self, directory: Path) -> None:
+        request = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -subj /CN=soak"
+        request += " -addext subjectAltName=IP:127.0.0.1 -keyout key -out certificate"
+        subprocess.run(request.split(), cwd=directory, check=True, capture_output=True)
+        self._files = f"certificate={directory / 'certificate'}&key={directory / 'key'}"
+        self._trusting = ssl.create_default_context(cafile=directory / "certificate")
+        self._distrusting = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        self._ports = {(id, scheme): _free_port() for id in NODES for scheme in SCHEMES}
+
+    def options(self, id: str) -> list[str]:
+        return [f"--serve={scheme}://127.0.0.1:{self._ports[id, scheme]}?{self._files}" for scheme in SCHEMES]
+
+    def http_check(self) -> None:
+        for id in NODES:
+            connection = HTTPSConnection("127.0.0.1", self._ports[id, "https"], context=self._trusting)
+            with closing(connection):
+                connection.request("GET", "/readyz")
+                if (status := connection.getresponse().status) != 200:
+                    raise AssertionError(f"status {status}")
+
+    def tcp_check(self) -> None:
+        """Connect to each port, and close the connection later without a handshake, as a load balancer does."""
+        with ExitStack() as stack:
+            for port in self._ports.values():
+                stack.enter_context(socket.create_connection(("127.0.0.1", port), PATIENCE_S))
+            time.sleep(0.5)
+
+    def failed_handshake(self) -> None:
+        for port in self._ports.values():
+            plain = socket.create_connection(("127.0.0.1", port), PATIENCE_S)
+            with plain, suppress(ssl.SSLCertVerificationError):
+                self._distrusting.wrap_socket(plain, server_hostname="127.0.0.1").close()
+                raise AssertionError("an unknown certificate was accepted")
+
+
 class Load:
     """The clients: a thread for each kind of work, which ends with the stack."""
 
-    def __init__(self, stack: ExitStack, url: str) -> None:
+    def __init__(self, stack: ExitStack, url: str, listeners: Listeners) -> None:
         self.url = url
-        self.clients = [stack.enter_context(Client(url, group)) for group in ("kv", "primitives")]
-        self.kv = KV(self.clients[0], PATIENCE_S)
+        self.clients = {group: stack.enter_context(Client(url, group)) for group in GROUPS}
+        self.kv = KV(self.clients["kv"], PATIENCE_S)
+        self.shop = raftplug.proxy(Shop, self.clients["shop"], timeout=PATIENCE_S)
+        self.carts = raftplug.objects(Cart, self.clients["carts"], timeout=PATIENCE_S)
+        for number in range(1000):
+            self.carts[str(number)].fill()
+        self.jobs = Jobs(self.clients["queue"], "soak", timeout=PATIENCE_S)
+        database = raftplug_sqlite.connect(self.clients["sqlite"], timeout=PATIENCE_S, check_same_thread=False)
+        self.database = stack.enter_context(closing(database))
+        self.database.executescript("CREATE TABLE visits (id INTEGER PRIMARY KEY, data)")
         self.watcher = KV(stack.enter_context(Client(url, "kv")), PATIENCE_S)
         self.watched = self.kv.put(b"soak/first", b"")
         self.lock()
@@ -63,6 +126,8 @@ class Load:
         self.failures: Counter[str] = Counter()
         self.stop = threading.Event()
         intervals = [(self.large, 0.5), (self.small, 0.05), (self.watch, 0.1), (self.lock, 0.4), (self.lock, 0.5)]
+        intervals += [(self.order, 0.2), (self.cart, 0.02), (self.job, 0.2), (self.sql, 0.2)]
+        intervals += [(listeners.http_check, 1), (listeners.tcp_check, 0.5), (listeners.failed_handshake, 0.5)]
         for each in [*intervals, (self.closed_client, 1), (self.killed_client, 15)]:
             thread = threading.Thread(target=self.repeat, args=each)
             thread.start()
@@ -94,8 +159,25 @@ class Load:
             self.done["watched_revisions"] += 1
 
     def lock(self) -> None:
-        with Lock(self.clients[1], "soak", timeout=PATIENCE_S):
+        with Lock(self.clients["primitives"], "soak", timeout=PATIENCE_S):
             time.sleep(0.1)
+
+    def order(self) -> None:
+        self.shop.place(random.randrange(100))
+
+    def cart(self) -> None:
+        if self.carts[str(random.randrange(1000))].count() != 5:
+            raise AssertionError("a cart has lost lines")
+
+    def job(self) -> None:
+        self.jobs.put(os.urandom(1000))
+        with self.jobs.reserve(timeout=PATIENCE_S):
+            pass
+
+    def sql(self) -> None:
+        with self.database:
+            self.database.execute("REPLACE INTO visits VALUES (?, ?)", (random.randrange(100), os.urandom(1000)))
+            self.database.execute("SELECT count(*) FROM visits").fetchall()
 
     def closed_client(self) -> None:
         with Client(self.url, "kv") as client:
@@ -109,7 +191,7 @@ class Load:
             raise AssertionError(f"exit code {ended.returncode}")
 
     def terms(self) -> list[int]:
-        return [client.status(timeout=PATIENCE_S)["term"] for client in self.clients]
+        return [client.status(timeout=PATIENCE_S)["term"] for client in self.clients.values()]
 
 
 def used(pid: int) -> tuple[float, int]:
@@ -154,8 +236,8 @@ def growing(rows: list[dict[str, float]]) -> list[str]:
 
 
 @click.command(context_settings={"show_default": True})
-@click.option("--minutes", type=click.IntRange(1), default=20, help="Duration.")
-@click.option("--memory-mb", type=click.IntRange(100), default=500, help="Memory cap of each node.")
+@click.option("--minutes", type=click.IntRange(1), default=30, help="Duration.")
+@click.option("--memory-mb", type=click.IntRange(100), default=1000, help="Memory cap of each node.")
 @click.option("--json", "file", type=click.Path(dir_okay=False, path_type=Path), help="Write the results here.")
 def main(minutes: int, memory_mb: int, file: Path | None) -> None:
     """Run a mixed load, and print each minute's peak use of memory, disk and Redis."""
@@ -164,11 +246,16 @@ def main(minutes: int, memory_mb: int, file: Path | None) -> None:
         url = stack.enter_context(EmbeddedServer(arguments=limits)).url
         server = stack.enter_context(redis.Redis.from_url(url))
         nodes = stack.enter_context(closing(LocalNodes("soak")))
-        groups = ("--group=kv=kv", "--group=primitives=primitives")
+        files = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="raftplug-soak-")))
+        listeners = Listeners(files)
+        options = [f"--url={url}", f"--peers={','.join(NODES)}", "--bootstrap"]
+        options.append("--machine-option=carts:cache_objects=100")  # A tenth of the carts.
+        options += [f"--group={group}={machine}" for group, machine in GROUPS.items()]
+        paths = os.pathsep.join(filter(None, [BENCHMARKS, os.environ.get("PYTHONPATH")]))
         for id in NODES:
-            nodes.start(id, [f"--url={url}", f"--peers={','.join(NODES)}", "--bootstrap", *groups], os.environ)
+            nodes.start(id, options + listeners.options(id), {**os.environ, "PYTHONPATH": paths})
             resource.prlimit(nodes.started[id].pid, resource.RLIMIT_DATA, (memory_mb * 10**6,) * 2)
-        load = Load(stack, url)
+        load = Load(stack, url, listeners)
         first_terms, rows = load.terms(), []
         click.echo("  ".join(("minute", *MEASURES, "cpu_percent", "elections", "failures")))
         for minute in range(1, minutes + 1):

@@ -286,6 +286,8 @@ def _run_node(
     """Run the node until a signal arrives or it stops by itself.  `more` holds further arguments for `Node`."""
     from raftplug import core as chosen
     from raftplug._base.settings import Settings
+    from raftplug.cli.collector import Collector
+    from raftplug.node.monitoring.diagnostics import Diagnostics
     from raftplug.node.node import Node
     from raftplug.plugins import default
 
@@ -309,6 +311,11 @@ def _run_node(
     system.raise_soft_limit()
     node = Node(id, groups=machines, settings=settings, plugins=plugins, **more)
     node._reporters.add(log)
+    collector = Collector(
+        lambda: node._footprint(_SIGNAL_S), settings.election_timeout_ms, has_listeners=bool(more["serve"])
+    )
+    diagnostics = Diagnostics(id)
+    diagnostics.run(collector.start)
     with node.subscribe(*_EventLog.KINDS, callback=_EventLog(len(machines))):
         schemes = map(scheme_of, [more["url"]] if isinstance(more["url"], str) else more["url"])
         if not _start(node, control, "Redis" if REDIS_SCHEMES.keys() >= set(schemes) else "the transport"):
@@ -323,7 +330,7 @@ def _run_node(
         control.notifier.ready()
         # Wait with a timeout: if a signal arrives just before the wait, Python runs its handler only after the wait.
         while control.wait(node, _SIGNAL_S):
-            memory.collect_young()
+            diagnostics.run(collector.run)
             control.notifier.report(node, control.note)
         signal.signal(signal.SIGINT, signal.SIG_DFL)  # A second Ctrl-C kills the process immediately.
         node.stop()

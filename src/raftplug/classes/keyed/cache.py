@@ -157,6 +157,10 @@ class Cache:
         count: cython.longlong = len(self._changed)
         return count > 1 and (count > objects or self._changed_bytes > size)
 
+    def weight(self) -> int:
+        """Return the bytes that count against `most_bytes`."""
+        return self._bytes
+
     def needs_steps(self) -> bool:
         """Return whether there are more unwritten objects than one `save_step` writes.
 

@@ -16,7 +16,7 @@ _logger = logging.getLogger("raftplug")
 
 
 class Diagnostics:
-    """Runs a node's diagnostics, and logs their errors instead of raising them.  Event loop thread only.
+    """Runs a node's diagnostics, and logs their errors instead of raising them.  Not thread-safe.
 
     Attributes:
         errors: the first error of each function that has failed, by the function's name.  The simulator treats any
