@@ -298,8 +298,8 @@ def test_propose_many_on_the_client_thread_raises_without_proposing(hub: Any, no
     assert seen == [InvalidArgument] and node.executed == [1]
 
 
-@pytest.mark.parametrize(("size", "counts"), [(100_000, [10, 10, 5]), (1_500_000, [1] * 25)])
-def test_a_batch_has_at_most_one_mebibyte_or_one_request(size: int, counts: list[int]) -> None:
+@pytest.mark.parametrize(("size", "counts"), [(200_000, [10, 10, 5]), (2_500_000, [1] * 25)])
+def test_a_batch_has_at_most_two_mebibytes_or_one_request(size: int, counts: list[int]) -> None:
     batches = []
 
     def send(requests: list[Request]) -> None:

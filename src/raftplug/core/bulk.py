@@ -29,8 +29,9 @@ Request = tuple[Any, ...]
 # A batch may use a quarter of each limit.  So the two batches in flight leave half for the requests of other threads.
 _PARTS: Final = 4
 # Other clients' writes, such as renewals of locks, queue behind both batches.  A leader that is short of disk space may
-# write only 1 MB per second, so a batch is kept small.
-_MAX_BATCH_BYTES: Final = 1 << 20
+# write only 1 MB per second, so a batch is kept small.  With half this size, large values would not keep a distant
+# leader busy.
+_MAX_BATCH_BYTES: Final = 2 << 20
 
 
 def proposals(transitions: Iterable[Any], method: object = None, sequence: int | None = None) -> Iterator[Request]:
