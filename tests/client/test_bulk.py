@@ -31,6 +31,7 @@ from raftplug.errors import (
     Unavailable,
 )
 from raftplug.facade import Steps
+from raftplug.testing.clock import VirtualClock
 from support.fake_node import FakeNode, connect, hub, node
 from support.world import World
 
@@ -298,8 +299,13 @@ def test_propose_many_on_the_client_thread_raises_without_proposing(hub: Any, no
     assert seen == [InvalidArgument] and node.executed == [1]
 
 
-@pytest.mark.parametrize(("size", "counts"), [(200_000, [10, 10, 5]), (2_500_000, [1] * 25)])
-def test_a_batch_has_at_most_two_mebibytes_or_one_request(size: int, counts: list[int]) -> None:
+@pytest.mark.parametrize(
+    ("size", "seconds", "counts"),
+    [(100_000, 0, [10, 10, 4]), (1_500_000, 0.2, [1, 1] + [2] * 11), (1_500_000, 0.3, [1] * 24)],
+)
+def test_a_batch_has_at_most_one_mebibyte_or_two_requests_while_batches_finish_quickly(
+    size: int, seconds: float, counts: list[int]
+) -> None:
     batches = []
 
     def send(requests: list[Request]) -> None:
@@ -307,6 +313,7 @@ def test_a_batch_has_at_most_two_mebibytes_or_one_request(size: int, counts: lis
         for _, future, *_ in requests:
             future.set_result(None)
 
-    for _ in gather(proposals([bytes(size)] * 25), send, Settings(), False):
-        pass
+    with VirtualClock() as clock:
+        for _ in gather(proposals([bytes(size)] * 24), send, Settings(), False):
+            clock.sleep(seconds)
     assert batches == counts

@@ -14,6 +14,7 @@ from typing import Any, Final
 
 from raftplug._base.constants import WINDOW
 from raftplug._base.settings import Settings
+from raftplug._util import threads
 from raftplug.core import Future, encode
 from raftplug.errors import (
     ClusterError,
@@ -29,9 +30,9 @@ Request = tuple[Any, ...]
 # A batch may use a quarter of each limit.  So the two batches in flight leave half for the requests of other threads.
 _PARTS: Final = 4
 # Other clients' writes, such as renewals of locks, queue behind both batches.  A leader that is short of disk space may
-# write only 1 MB per second, so a batch is kept small.  With half this size, large values would not keep a distant
-# leader busy.
-_MAX_BATCH_BYTES: Final = 2 << 20
+# write only 1 MB per second, so a batch is kept small.
+_SMALL_BATCH_BYTES: Final = 1 << 20
+_QUICK_S: Final = 0.25  # A batch that is awaited for less than this counts as quick.
 
 
 def proposals(transitions: Iterable[Any], method: object = None, sequence: int | None = None) -> Iterator[Request]:
@@ -75,8 +76,10 @@ def gather(
     failed: list[RaftplugError] = []
     lost: ClusterError | None = None
     before: list[Future] = []
+    batches = _Batches(requests, settings)
+    now = threads.here.clock.monotonic
     try:
-        for batch in chain(_batches(requests, settings), [[]]):
+        for batch in chain(batches, [[]]):
             futures = [request[1] for request in batch]
             if lost is not None:
                 for future in futures:
@@ -85,10 +88,12 @@ def gather(
             elif batch:
                 send([request for request in batch if not request[1].done()])
             if before:
+                began = now()
                 with suppress(RaftplugError):
                     # Wait for the previous batch's last future first.  It usually finishes last, so the caller wakes
                     # only once per batch.
                     yield before[-1]
+                batches.is_quick = now() - began < _QUICK_S
             for future in before:
                 try:
                     results.append(future.result() if future.done() else (yield future))
@@ -122,17 +127,35 @@ def _error_of_all(first: RaftplugError, writes: list[Any]) -> RaftplugError:
     return error if was_executed(error) is answer else set_executed(error, answer)
 
 
-def _batches(requests: Iterable[Request], settings: Settings) -> Iterator[list[Request]]:
-    most = min(WINDOW, max(1, settings.max_pending // _PARTS))
-    most_bytes = min(_MAX_BATCH_BYTES, settings.max_uncommitted_bytes // _PARTS)
-    batch: list[Request] = []
-    size = 0
-    for request in requests:
-        more = len(request[0])
-        if batch and (len(batch) == most or size + more > most_bytes):
+class _Batches:
+    """Divides requests into batches.
+
+    Attributes:
+        is_quick: whether the last batch has finished quickly.  The next one may then have two requests even if they
+            exceed `_SMALL_BATCH_BYTES`, since single requests would leave a distant leader idle.
+    """
+
+    def __init__(self, requests: Iterable[Request], settings: Settings) -> None:
+        self.is_quick = False
+        self._requests = requests
+        self._max_count = min(WINDOW, max(1, settings.max_pending // _PARTS))
+        self._max_bytes = settings.max_uncommitted_bytes // _PARTS
+
+    def __iter__(self) -> Iterator[list[Request]]:
+        batch: list[Request] = []
+        size = 0
+        for request in self._requests:
+            more = len(request[0])
+            if batch and not self._fits(len(batch) + 1, size + more):
+                yield batch
+                batch, size = [], 0
+            batch.append(request)
+            size += more
+        if batch:
             yield batch
-            batch, size = [], 0
-        batch.append(request)
-        size += more
-    if batch:
-        yield batch
+
+    def _fits(self, count: int, size: int) -> bool:
+        """Return whether a batch may have this many requests and bytes."""
+        if count > self._max_count or size > self._max_bytes:
+            return False
+        return size <= _SMALL_BATCH_BYTES or (self.is_quick and count <= 2)
