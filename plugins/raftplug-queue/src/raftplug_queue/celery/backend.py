@@ -29,7 +29,7 @@ from raftplug_queue.celery import parts, publishing, sendings, stalls, worker
 from raftplug_queue.celery.broker import Broker, broker_of
 from raftplug_queue.celery.options import Options, options_of, parse, warn_once
 from raftplug_queue.celery.transport import Transport
-from raftplug_queue.machine.chords import MIN_LIFETIME_US
+from raftplug_queue.machine.chords import FINISHED_LIFETIME_US, MIN_LIFETIME_US
 from raftplug_queue.machine.requests import MAX_U32, MAX_VALUE, SECOND
 
 _logger = logging.getLogger("raftplug.queue")
@@ -257,12 +257,15 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]  # Celery ships no ty
         """
         group_id, members = header_result_args
         self._open(group_id, body)
-        if type(members) in (list, tuple) and any(isinstance(each, GroupResult) for each in members):
+        if type(members) in (list, tuple) and _has_groups(members):
             # The header must last as long as the chord can.  The chord waits one lifetime for its first result, and
             # keeps that result for another.
-            ttl = self._ttl and min(2 * max(self._ttl, MIN_LIFETIME_US), MAX_U32 * SECOND)
-            data = self.encode({"result": self.app.GroupResult(*header_result_args).as_tuple()})
-            self._write("set", self.get_key_for_group(group_id), data, ttl=ttl)
+            self._save_header(self.app.GroupResult(*header_result_args), 2 * max(self._ttl, MIN_LIFETIME_US))
+
+    def _save_header(self, header: Any, ttl: int) -> None:
+        """Save a `GroupResult` as Celery does, but for `ttl` microseconds, or forever if results never expire."""
+        data = self.encode({"result": header.as_tuple()})
+        self._write("set", self.get_key_for_group(header.id), data, ttl=min(ttl, MAX_U32 * SECOND) if self._ttl else 0)
 
     def _open(self, group_id: str, body: Any) -> None:
         """Choose the key under which a chord's state is stored.
@@ -302,10 +305,8 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]  # Celery ships no ty
             return
         broker, key = self._broker, self._chord_key(request.group, request)
         callback = self.app.signature(request.chord)
-        header = None
         try:
-            header = GroupResult.restore(request.group, backend=self, app=self.app)
-            results = self._results_of(key, header)
+            results = self._results_of(key, request.group)
         except Exception as error:
             _logger.exception("chord %s has failed: %r", request.group, error)
             failure = error if isinstance(error, exceptions.ChordError) else _failed(f"Join error: {error!r}", error)
@@ -323,17 +324,18 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]  # Celery ships no ty
                     return
         while broker.write({"op": "finish", "key": key}):
             pass
-        # Let the header expire as a result does.  Do that last, since a task that runs again may still need it.
-        if header is not None:
-            header.save(backend=self)
 
-    def _results_of(self, key: str, header: Any) -> list[Any] | None:
+    def _results_of(self, key: str, group_id: str) -> list[Any] | None:
         """Return the results of a chord's tasks in order, or None if another worker has already published the callback.
 
-        `header` is the chord's saved `GroupResult`, or None if it has no nested groups.  Raises an exception if one of
-        the tasks has failed.
+        Raises an exception if one of the tasks has failed.
         """
         broker, members, first = self._broker, [], ""
+        header = GroupResult.restore(group_id, backend=self, app=self.app)
+        if header is not None and _has_groups(header.results):
+            # The header is now needed only if this task runs again.  Shorten its life before the callback is published,
+            # because the application may delete it from then on.
+            self._save_header(header, max(self._ttl, FINISHED_LIFETIME_US))
         while (page := broker.read({"op": "members", "key": key, "first": first})) is not None:
             rows, first = page
             members += [parts.read(broker, name, rest) for name, *rest in rows]
@@ -379,6 +381,10 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]  # Celery ships no ty
                 if not header.ready():
                     raise
             return list(header.join(propagate=True))
+
+
+def _has_groups(members: Iterable[Any]) -> bool:
+    return any(isinstance(each, GroupResult) for each in members)
 
 
 def _tasks_in(group: Any) -> Iterator[Any]:

@@ -24,7 +24,7 @@ from raftplug_queue.machine.requests import PAGE_BYTES, SECOND
 from raftplug_queue.machine.values import Value, Values
 
 MIN_LIFETIME_US: Final = 7 * 86_400 * SECOND  # A chord that waits for members outlasts short-lived results.
-_FINISHED_LIFETIME_US: Final = 86_400 * SECOND
+FINISHED_LIFETIME_US: Final = 86_400 * SECOND
 _PAGE_MEMBERS: Final = 500
 
 
@@ -135,7 +135,7 @@ class Chords:
                 break
             value = self._values.pop(member_key(key, member))
             member = "" if value is None else value.note  # An expired member ends the list.
-        self._put(key, chord._replace(last=member, is_finished=True), at.time_us + _FINISHED_LIFETIME_US)
+        self._put(key, chord._replace(last=member, is_finished=True), at.time_us + FINISHED_LIFETIME_US)
         return bool(member)
 
     def page(self, key: str, first: str) -> list[Any] | None:
