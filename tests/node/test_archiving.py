@@ -248,22 +248,22 @@ def test_large_backlog_leaves_a_cramped_disk_and_is_still_archived(cluster, fold
 
 
 @pytest.mark.parametrize("is_cramped", [True, False])
-@pytest.mark.parametrize("has_files", [True, False], ids=["archive worked before", "archive never worked"])
-def test_restart_that_loses_the_backlog_reports_archive_gap(tmp_path, monkeypatch, is_cramped, has_files):
+@pytest.mark.parametrize("end", ["stop", "kill"])
+def test_restart_that_loses_the_backlog_reports_archive_gap(tmp_path, monkeypatch, caplog, is_cramped, end):
     monkeypatch.setattr(Pairs, "measure_space", lambda pairs: setattr(pairs, "scarce_bytes", 0 if is_cramped else None))
     monkeypatch.setattr(archiver, "_CRAMPED_BACKLOG_BYTES", 500)
     settings = Settings(archive_dir=tmp_path / "archive", snapshot_entries=20, keep_entries=2, min_free_disk_bytes=0)
     with Deployment(tmp_path, peers=["n1"], settings=settings) as site:
-        with contextlib.nullcontext() if has_files else broken("full"):
-            site.start("n1").client().propose("before the backup")
-            site.client().record_backup(index=back_up(site, tmp_path / "a.backup")["a"])
-            with broken("full"):
-                for number in range(100):
-                    site.client().propose(number)
-                site.sleep(1)
-                site.kill("n1")
+        site.start("n1").client().propose("before the backup")
+        site.client().record_backup(index=back_up(site, tmp_path / "a.backup")["a"])
+        with broken("full"):
+            for number in range(100):
+                site.client().propose(number)
+            site.sleep(1)
+            getattr(site, end)("n1")
         site.start("n1").sleep(15)
         assert site.codes("n1") == ({"archive_gap"} if is_cramped else set())
+    assert ("a restart has lost the archive's backlog" in caplog.text) == is_cramped
 
 
 @pytest.mark.parametrize("end", ["stop", "kill"])
@@ -287,13 +287,18 @@ def test_follower_that_restarts_just_after_installing_a_snapshot_reports_no_arch
         assert site.codes("n3") == set()
 
 
-def test_archive_that_is_turned_on_later_reports_no_gap(tmp_path):
-    with Deployment(tmp_path, peers=["n1"], settings=Settings(snapshot_entries=20, keep_entries=2)) as site:
-        site.start("n1")
+def test_restart_with_an_empty_archive_directory_reports_no_gap(tmp_path):
+    settings = Settings(archive_dir=tmp_path / "archive", snapshot_entries=20, keep_entries=2, min_free_disk_bytes=0)
+    with Deployment(tmp_path, peers=["n1"], settings=settings) as site:
+        site.start("n1").client().propose("before the backup")
+        site.client().record_backup(index=back_up(site, tmp_path / "a.backup")["a"])
         for number in range(50):
             site.client().propose(number)
-        site.restart("n1", settings=Settings(archive_dir=tmp_path / "archive", min_free_disk_bytes=0))
         site.sleep(15)
+        site.client().snapshot("n1")
+        site.stop()
+        (tmp_path / "archive").rename(tmp_path / "shipped")
+        site.start("n1").sleep(15)
         assert site.codes("n1") == set() and any((tmp_path / "archive").rglob("*.log"))
 
 

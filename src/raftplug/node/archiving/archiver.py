@@ -225,7 +225,7 @@ class Archiver:
             # were full, report a gap in the archive.  Otherwise a snapshot from the leader has replaced them, which is
             # not reported, since the leader archives those entries itself.
             if group.overflow > backlog.copied:
-                self._report_gap(group, backlog.copied + 1, compacted)
+                self._report_gap(group, backlog.copied + 1, compacted, "the archive is too far behind")
             backlog.skip_to(compacted)
         of_others = self._size - backlog.size
         backlog.copy(last, BACKLOG_BYTES - of_others)
@@ -289,18 +289,20 @@ class Archiver:
     def _report_lost_backlog(self, group: _Group) -> None:
         """After the first write, report a gap if a restart has lost entries that were only in the backlog.
 
-        Entries that a backup covers do not matter.  Without a file or a backup, the archive has just been turned on.
+        Entries that a backup covers do not matter.  If this node has no files at all, nothing can be concluded: the
+        archive may have just been turned on, or the operator may have moved its files away.
         """
         compacted, group.compacted_earlier = group.compacted_earlier, 0
-        covered = max(self._writer.found.get(group.driver.group, 0), group.driver.membership.backups.last_index())
-        if 0 < covered < compacted:
-            self._report_gap(group, covered + 1, compacted)
+        archived = self._writer.found.get(group.driver.group, 0)
+        covered = max(archived, group.driver.membership.backups.last_index())
+        if archived and covered < compacted:
+            self._report_gap(group, covered + 1, compacted, "a restart has lost the archive's backlog")
 
-    def _report_gap(self, group: _Group, first: int, last: int) -> None:
+    def _report_gap(self, group: _Group, first: int, last: int, cause: str) -> None:
         group.dropped += last - first + 1
         group.dropped_ms = self._wall_us() // 1000
-        text = "group %s: the archive is too far behind, so the entries %d to %d were compacted without being archived"
-        _logger.error(text, group.driver.group, first, last)
+        text = "group %s: %s, so the entries %d to %d were compacted without being archived"
+        _logger.error(text, group.driver.group, cause, first, last)
 
     def plain(self, name: str, now: int) -> dict[str, Any]:
         """Return the value of the "archive" field in a group's status."""
