@@ -126,7 +126,7 @@ class Load:
         self.failures: Counter[str] = Counter()
         self.stop = threading.Event()
         intervals = [(self.large, 0.5), (self.small, 0.05), (self.watch, 0.1), (self.lock, 0.4), (self.lock, 0.5)]
-        intervals += [(self.order, 0.2), (self.cart, 0.02), (self.job, 0.2), (self.sql, 0.2)]
+        intervals += [(self.order, 0.05), (self.cart, 0.02), (self.job, 0.2), (self.sql, 0.2)]
         intervals += [(listeners.http_check, 1), (listeners.tcp_check, 0.5), (listeners.failed_handshake, 0.5)]
         for each in [*intervals, (self.closed_client, 1), (self.killed_client, 15)]:
             thread = threading.Thread(target=self.repeat, args=each)

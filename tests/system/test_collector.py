@@ -41,11 +41,11 @@ def cycle(size):
     (order := []).extend([order, b"x" * size])
     return order
 
-def grow(count):
+def grow(count, reports=True):
     global footprint
     for _ in range(count // 20_000):
         records.extend([str(number)] for number in range(10, 20_010))
-        footprint = footprint and Footprint({"a": 20 * len(records)})
+        footprint = Footprint({"a": 20 * len(records) * reports})
         tick()
 
 def rewrite(count, size, rounds):
@@ -109,12 +109,14 @@ def test_large_state_without_cycles_gets_no_full_collection(load):
 @needs_resident_size
 @pytest.mark.process
 @pytest.mark.slow
-def test_buffers_of_a_listener_are_excused_until_a_collection_has_found_old_garbage():
-    grown = "start(has_listeners=True); grow(400_000); full.clear()\n"
+def test_buffers_of_a_listener_are_excused_beside_a_large_state_until_a_collection_has_found_old_garbage():
+    grown = "start(has_listeners=True); grow(600_000); full.clear()\n"
     stalled, _ = run(grown + "unsent = b'x' * (520 * MIB); tick(); report()")
     assert stalled["full"] == 0
     leaking, _ = run(grown + "n = rewrite(100, 400_000, 25); peak.clear(); rewrite(100, 400_000, 25); report(n)")
     assert leaking["full"] >= 3 and leaking["growth"] < 2.5
+    medium, _ = run("start(has_listeners=True); grow(200_000); report(rewrite(100, 400_000, 25))")
+    assert medium["growth"] < 2.5
 
 
 @pytest.mark.process
@@ -125,9 +127,15 @@ def test_small_heap_of_unknown_size_is_collected_periodically():
 
 
 @pytest.mark.process
-def test_collection_that_takes_over_half_an_election_timeout_is_logged_with_its_duration():
-    found, warnings = run("start(election_timeout_ms=1); report(rewrite(50_000, 10, 4))")
+@pytest.mark.parametrize(
+    ("load", "advice"),
+    [("rewrite(50_000, 10, 4)", "by id"), ("grow(600_000, reports=False)", "state_sizes()")],
+    ids=["cycles", "growth that is not reported"],
+)
+def test_collection_that_takes_over_half_an_election_timeout_is_logged_with_advice(load, advice):
+    found, warnings = run(f"start(election_timeout_ms=1); {load}; report()")
     assert warnings.count("a full garbage collection paused the node for") == found["full"] > 0
+    assert advice in warnings.splitlines()[-1]
 
 
 def test_growth_of_a_state_explains_no_more_than_the_same_share_of_the_heap():

@@ -36,6 +36,10 @@ _HEAP_PER_STATE_BYTE: Final = 16  # The most memory that one more byte of state 
 _HEAP_PER_BUFFER_BYTE: Final = 2
 _MIN_STATE_BYTES: Final = 1 << 20  # Added to each state, so that the relative growth of a tiny one means nothing.
 _LISTENER_BYTES: Final = 640 << 20  # What a listener may hold for stalled clients.  No footprint includes it.
+_HARMLESS_BLOCKS: Final = 1_500_000  # If stalled clients cause a needless collection of this many, no election follows.
+
+_AVOID_CYCLES: Final = "avoid reference cycles in the state, for example by referring to objects by id"
+_REPORT_SIZE: Final = "define state_sizes() in your state machine, so that its growth is not taken for garbage"
 
 
 class Need:
@@ -141,7 +145,7 @@ class Collector:
         if footprint is None:
             return False
         need.follow(heap, footprint)
-        return need.is_far_exceeded(heap, self._spare_bytes)
+        return need.is_far_exceeded(heap, self._spare_bytes if heap.blocks > _HARMLESS_BLOCKS else 0)
 
     def _collect_old(self, before: Heap, footprint: Footprint | None) -> None:
         began = time.monotonic()
@@ -151,16 +155,17 @@ class Collector:
         memory.release_free_pages()  # Otherwise the garbage would count as needed, and the limit would creep up.
         after = Heap.measure()
         self._need = Need(after, footprint or Footprint({}))
-        if before.blocks > _SMALL_BLOCKS and before.resident > _MIDDLE_GROWTH * after.resident:
-            self._spare_bytes = 0  # This node does have old garbage, so the next growth is probably garbage too.
+        had_garbage = before.blocks > _MIDDLE_GROWTH * after.blocks or before.resident > _MIDDLE_GROWTH * after.resident
+        if had_garbage and after.blocks > _HARMLESS_BLOCKS:
+            self._spare_bytes = 0  # The next growth is probably garbage too.
 
         pause_ms = 1000 * (self._collected_at - began)
         if pause_ms > self._election_timeout_ms / 2:
             _logger.warning(
                 "a full garbage collection paused the node for %.0f ms, and freed %d objects; a pause longer than "
-                "election_timeout_ms (%d) causes an election: raise that setting, or avoid reference cycles in the "
-                "state",
+                "election_timeout_ms (%d) causes an election: raise that setting, or %s",
                 pause_ms,
                 garbage,
                 self._election_timeout_ms,
+                _AVOID_CYCLES if had_garbage else _REPORT_SIZE,
             )

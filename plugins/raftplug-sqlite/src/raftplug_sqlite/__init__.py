@@ -55,6 +55,7 @@ The client side sends requests to the state machine:
     loads.py             loads such a file or text
     dbapi.py             the DB-API driver
     session.py           the transactions of a DB-API connection
+    own_transactions.py  remembers which transactions the current thread or task has begun
     savepoints.py        defers savepoints until the next write
     sharing.py           lets a process's connections share one `Client`
     async_driver.py      the DB-API driver for SQLAlchemy's asyncio engine
