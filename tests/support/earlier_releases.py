@@ -44,8 +44,8 @@ RELEASES = sorted((path.name.removesuffix(".tar.xz") for path in ARCHIVES.glob("
 IDS = ["n1", "n2", "n3"]
 PYTHON_CORE = {"RAFTPLUG_NO_EXT": "1", "RAFTPLUG_REQUIRE_EXT": "0", "RAFTPLUG_CORE": "python"}
 VALUES = {"in the snapshot": [1, b"\xff", {"a": None}], "in the log": "grün"}
-_SEAL_S = 3  # How long the last writes get for their seals.
-_UPGRADE_S = 10  # A new group needs a moment to move to its newest protocol and state machine version.
+SEAL_S = 3  # How long the last writes get for their seals.
+UPGRADE_S = 10  # A new group needs a moment to move to its newest protocol and state machine version.
 
 
 class Items(raftplug.StateMachine):
@@ -117,7 +117,7 @@ def running(machines, path, url, ids=IDS, **options):
         yield nodes, {group: stack.enter_context(raftplug.Client(url, group)) for group in machines()}
 
 
-def _is_sealed(directory, group):
+def is_sealed(directory, group):
     """Return whether a seal covers every outcome in a log.  Only the same code and Python could replay the others."""
     shown = CliRunner().invoke(main, ["log", str(directory), "--group", group, "--json"], catch_exceptions=False)
     entries = json.loads(shown.stdout)["entries"]
@@ -138,7 +138,7 @@ def _write(release):
     settings = raftplug.Settings(election_timeout_ms=2000, **archive)
     with running(machines, Path("stopped"), url, peers=IDS, bootstrap=True, settings=settings) as (nodes, clients):
         catch_up(nodes, clients)
-        time.sleep(_UPGRADE_S)
+        time.sleep(UPGRADE_S)
         write(url, clients, IN_SNAPSHOT)
         with open_sql_transaction(clients["sqlite"]):
             with Archive("all.backup", groups=len(clients)) as backup:
@@ -148,12 +148,12 @@ def _write(release):
             for client, id in product(clients.values(), IDS):
                 client.snapshot(id, TIMEOUT_S)
         write(url, clients, IN_LOG)
-        time.sleep(_SEAL_S)
+        time.sleep(SEAL_S)
         catch_up(nodes, clients)
         shutil.copytree("stopped", "killed")
     if numbers_of(release) >= (0, 4):  # Earlier releases have no seals, and the other state machines need none.
         for log, group in product([*Path("killed").iterdir(), *archive.values()], ("sqlite", "account", "accounts")):
-            if not _is_sealed(log, group):
+            if not is_sealed(log, group):
                 sys.exit(f"the last entry of group {group} in {log} happens to have no seal: run the recorder again")
 
 
@@ -163,16 +163,16 @@ def _open_with_another_boot_id(file, *arguments, open=open, **options):
     return open(file, *arguments, **options)
 
 
-def record():
+def record(write_contents=_write, folder=ARCHIVES):
     """Record the installed release.  The archive gets no path, name or boot id of this host."""
     release = version("raftplug")
     with tempfile.TemporaryDirectory() as directory, contextlib.chdir(directory):
         with patch("socket.gethostname", lambda: "host"), patch("builtins.open", _open_with_another_boot_id):
-            _write(release)
+            write_contents(release)
         for file, local in product(Path().rglob("*"), (directory, sys.prefix, ARCHIVES.parents[3])):
             if file.is_file() and os.fsencode(local) in file.read_bytes():
                 sys.exit(f"{file} contains the path {local}")
-        with tarfile.open(ARCHIVES / f"{release}.tar.xz", "x:xz") as archive:
+        with tarfile.open(folder / f"{release}.tar.xz", "x:xz") as archive:
             archive.add(".", filter=lambda member: member.replace(uid=0, gid=0, uname="", gname="", deep=False))
 
 
