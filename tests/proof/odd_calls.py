@@ -25,7 +25,7 @@ To run it under sanitizers, with gcc and in a copy of the tree:
     export ASAN_OPTIONS=detect_leaks=0 UBSAN_OPTIONS=print_stacktrace=1 PYTHONPATH=src
     python tests/proof/odd_calls.py cython --all
     python tests/proof/fuzz.py cython 1 100000
-    pytest tests/core tests/proof/test_rules.py
+    pytest tests/core
 
 `odd_calls.py` gives invalid values to every method and attribute; `fuzz.py` damages frames, messages and blocks.
 

@@ -629,7 +629,7 @@ def test_scenarios_and_regression_tests_cover_every_branch_of_the_raft_module(tm
         f"{here.parent}/node/peers/test_failover.py::test_reporting_the_leader_as_gone_does_not_shorten_the_election_timeout_with_leases"
     )
     files.append(
-        f"{here}/test_rules.py::test_a_vote_is_written_despite_write_up_to_and_replaces_truncated_entries_on_disk"
+        f"{here.parent}/core/test_raft.py::test_a_vote_is_written_despite_write_up_to_and_replaces_truncated_entries_on_disk"
     )
     chosen = "not cython and not bytes and not branch and not is_the_same and not by_logged_time"
     coverage = [sys.executable, "-m", "coverage"]

@@ -158,7 +158,7 @@ MUTANTS = (
         "Raft._become_follower",
         "self._enter_term(term if term - self.term < TERMS_AHEAD else self.term + TERMS_AHEAD, None)",
         "self._enter_term(term, None)",
-        tests=("tests/proof/test_rules.py::test_message_with_a_huge_term_raises_the_term_by_a_bounded_step[python-6]",),
+        tests=("tests/core/test_raft.py::test_message_with_a_huge_term_raises_the_term_by_a_bounded_step[python-6]",),
     ),
     Mutant(
         "what a message of a term far ahead says counts",

@@ -5,7 +5,7 @@ from mutants.mutant import Mutant
 RAFT = "core/raft.py"
 CONFIGURATION = "core/configuration.py"
 CORE_PY = "core/log.py"
-_RULE = "tests/proof/test_rules.py::test_"
+_RULE = "tests/core/test_raft.py::test_"
 _REPAIR = _RULE + "repairing_replica_"
 _NOTICE = "tests/proof/test_removal_notice.py::test_"
 _SHIPPED = "tests/proof/test_known_bugs.py::test_"

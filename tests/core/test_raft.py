@@ -1,7 +1,7 @@
-"""Tests for the `Raft` class, one property at a time, and under the random faults of storm.py.
+"""Tests for the `Raft` class, one property at a time, and under the random faults of proof/storm.py.
 
-Bugs that shipped elsewhere are in test_known_bugs.py, whose bug numbers some docstrings cite.  This file covers the
-remaining defects of little_raft, and the promises in raft.py's docstrings.  `Net` and `Disk` are described in rules.py.
+Bugs that shipped elsewhere are in proof/test_known_bugs.py, whose bug numbers some docstrings cite.  This file covers
+the remaining defects of little_raft, and the promises in raft.py's docstrings.  proof/rules.py has `Net` and `Disk`.
 """
 
 from __future__ import annotations
