@@ -142,9 +142,6 @@ def test_growth_of_a_state_explains_no_more_than_the_same_share_of_the_heap():
     need = Need(Heap(1000, 100 * MIB), Footprint({"a": 99 * MIB, "b": 10_000 * MIB}))
     need.follow(Heap(9000, 900 * MIB), Footprint({"a": 109 * MIB, "b": 10_000 * MIB}))
     assert (need.blocks, need.resident) == (1100, 110 * MIB)
-    assert need.is_far_exceeded(Heap(2201, 0)) and need.is_far_exceeded(Heap(0, 221 * MIB))
-    assert not need.is_far_exceeded(Heap(2200, 220 * MIB))
-    assert not need.is_far_exceeded(Heap(0, 410 * MIB), spare_bytes=300 * MIB)
 
 
 def test_need_rises_only_for_new_peaks_within_its_ratios_and_never_above_the_heap():

@@ -6,8 +6,8 @@ whose parts refer back to them.  A collection holds the GIL, which stalls heartb
 - The *young* generation, the objects that are new since the last call, is collected at every call.
 - The *middle* generation is collected before it gets expensive, or when the process has grown by a quarter.  Its
   survivors become old, so collecting it more often would turn more open connections into old garbage.
-- The *old* generation includes the whole state.  A full collection runs only when the heap is twice what the node
-  needs.  `Need` tracks that amount, and raises it for growth that the node's own data explains.
+- The *old* generation includes the whole state.  A full collection runs only when the heap far exceeds what the
+  node needs.  `Need` tracks that amount, and raises it for growth that the node's own data explains.
 
 Freezing the survivors of slow collections (`gc.freeze`) would avoid every long pause.  But it also freezes future
 garbage, so a state with cycles would keep growing.
@@ -29,14 +29,15 @@ _logger = logging.getLogger("raftplug")
 
 _MIDDLE_S: Final = 0.01  # The middle generation is due once young collections have taken this much CPU time.
 _MIDDLE_GROWTH: Final = 1.25  # It is also due once the resident size has grown by this factor.
-_FULL_GROWTH: Final = 2
+_FULL_GROWTH: Final = 2  # A full collection is due once the heap exceeds the need by this factor.
+_HARMLESS_GROWTH: Final = 1.5  # The same for the resident size, while a needless collection would be harmless.
 _SMALL_BLOCKS: Final = 500_000  # A full collection of a heap this small takes less than 0.1 s.
 _UNMEASURED_INTERVAL_S: Final = 10  # Between full collections of a small heap whose resident size is unknown.
 _HEAP_PER_STATE_BYTE: Final = 16  # The most memory that one more byte of state explains.
 _HEAP_PER_BUFFER_BYTE: Final = 2
 _MIN_STATE_BYTES: Final = 1 << 20  # Added to each state, so that the relative growth of a tiny one means nothing.
 _LISTENER_BYTES: Final = 640 << 20  # What a listener may hold for stalled clients.  No footprint includes it.
-_HARMLESS_BLOCKS: Final = 1_500_000  # If stalled clients cause a needless collection of this many, no election follows.
+_HARMLESS_BLOCKS: Final = 1_500_000  # A full collection of this many live blocks is too short to cause an election.
 
 _AVOID_CYCLES: Final = "avoid reference cycles in the state, for example by referring to objects by id"
 _REPORT_SIZE: Final = "define state_sizes() in your state machine, so that its growth is not taken for garbage"
@@ -75,11 +76,6 @@ class Need:
         self.blocks = max(self.blocks, min(blocks, heap.blocks))
         self.resident = max(self.resident, min(resident, heap.resident))
 
-    def is_far_exceeded(self, heap: Heap, spare_bytes: int = 0) -> bool:
-        """Return whether the heap is twice the need.  The resident size must also exceed it by `spare_bytes`."""
-        resident_limit = max(_FULL_GROWTH * self.resident, self.resident + spare_bytes)
-        return heap.blocks > _FULL_GROWTH * self.blocks or heap.resident > resident_limit
-
 
 class Collector:
     """Collects each generation when it is due.  Call `start` before the node starts, and then `run` regularly.
@@ -99,6 +95,7 @@ class Collector:
         self._need = Need(Heap(0, 0), Footprint({}))
         self._young_s = 0.0  # Predicts how long a collection of the middle generation would take.
         self._lowest_resident = 0  # Since the last such collection.
+        self._resident_limit = 0.0  # As of that collection.
         self._collected_at = time.monotonic()  # The time of the last full collection.
 
     def start(self) -> None:
@@ -113,8 +110,8 @@ class Collector:
         """
         resident = memory.resident_bytes()
         self._lowest_resident = min(self._lowest_resident, resident) or resident
-        has_doubled = self._lowest_resident <= _FULL_GROWTH * self._need.resident < resident
-        has_grown = has_doubled or resident > _MIDDLE_GROWTH * self._lowest_resident
+        has_reached_limit = self._lowest_resident <= self._resident_limit < resident
+        has_grown = has_reached_limit or resident > _MIDDLE_GROWTH * self._lowest_resident
         began = time.thread_time()
         if self._young_s <= _MIDDLE_S and not has_grown:
             gc.collect(0)
@@ -131,6 +128,7 @@ class Collector:
         if self._is_old_due(heap, footprint):
             self._collect_old(heap, footprint)
         self._lowest_resident = memory.resident_bytes()
+        self._resident_limit = self._resident_limit_for(heap)
 
     def _is_old_due(self, heap: Heap, footprint: Footprint | None) -> bool:
         """Update the need, and return whether a full collection should run."""
@@ -141,11 +139,21 @@ class Collector:
             need.resident = min(need.resident, heap.resident)
             if not heap.resident and time.monotonic() > self._collected_at + _UNMEASURED_INTERVAL_S:
                 return True
-            return need.is_far_exceeded(heap)
-        if footprint is None:
+        elif footprint is None:
             return False
-        need.follow(heap, footprint)
-        return need.is_far_exceeded(heap, self._spare_bytes if heap.blocks > _HARMLESS_BLOCKS else 0)
+        else:
+            need.follow(heap, footprint)
+        return heap.blocks > _FULL_GROWTH * need.blocks or heap.resident > self._resident_limit_for(heap)
+
+    def _resident_limit_for(self, heap: Heap) -> float:
+        """Return the resident size above which a full collection of this heap is due.
+
+        The need is only an estimate, so a large heap gets a wide margin, which includes the buffers of listeners.
+        """
+        needed = self._need.resident
+        if 0 < heap.blocks <= _HARMLESS_BLOCKS:
+            return _HARMLESS_GROWTH * needed
+        return max(_FULL_GROWTH * needed, needed + self._spare_bytes)
 
     def _collect_old(self, before: Heap, footprint: Footprint | None) -> None:
         began = time.monotonic()
