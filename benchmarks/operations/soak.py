@@ -2,7 +2,7 @@
 
     python benchmarks/operations/soak.py --minutes 30
 
-Three nodes with default settings and a memory cap (RLIMIT_DATA) share a Redis of 100 MB.  Paced clients overwrite and
+Three nodes with default settings and a cap on resident memory share a Redis of 100 MB.  Paced clients overwrite and
 read large and small values, watch them and contend for a lock.  Short-lived clients close, or are killed with answers
 unread.  Others use the queue, SQL, a class and keyed objects, whose states have reference cycles.  The nodes' HTTP and
 gRPC listeners use TLS, and get health checks and failed handshakes.
@@ -15,7 +15,6 @@ from __future__ import annotations
 import json
 import os
 import random
-import resource
 import signal
 import socket
 import ssl
@@ -200,6 +199,11 @@ def used(pid: int) -> tuple[float, int]:
     return sum(map(int, fields[11:15])) / os.sysconf("SC_CLK_TCK"), int(fields[21]) * os.sysconf("SC_PAGE_SIZE")
 
 
+def peak_resident_bytes(pid: int) -> int:
+    """The most memory that a process has had.  RLIMIT_DATA would also count pages that it has returned."""
+    return 1024 * int(Path(f"/proc/{pid}/status").read_text().partition("VmHWM:")[2].split()[0])
+
+
 def disk_bytes(directory: Path) -> int:
     total = 0
     for path in directory.rglob("*"):
@@ -208,7 +212,7 @@ def disk_bytes(directory: Path) -> int:
     return total
 
 
-def one_minute(nodes: LocalNodes, server: redis.Redis) -> dict[str, float]:
+def one_minute(nodes: LocalNodes, server: redis.Redis, memory_mb: int) -> dict[str, float]:
     """The peak of each measure, sampled every second, and the CPU use of all processes."""
     pids = [each.pid for each in nodes.started.values()]
     everyone = [*pids, os.getpid(), server.info("server")["process_id"]]
@@ -217,6 +221,8 @@ def one_minute(nodes: LocalNodes, server: redis.Redis) -> dict[str, float]:
         for id, process in nodes.started.items():
             if process.poll() is not None:
                 raise click.ClickException(f"{id} exited with {process.returncode}: {nodes.last_line(id)}")
+            if peak_resident_bytes(process.pid) > memory_mb * 10**6:
+                raise click.ClickException(f"{id} has exceeded its memory cap of {memory_mb} MB")
         memory, disk = max(used(pid)[1] for pid in pids), max(disk_bytes(nodes.directory / id) for id in NODES)
         samples.append((memory, disk, server.info("memory")["used_memory"], used(os.getpid())[1]))
         time.sleep(1)
@@ -254,12 +260,11 @@ def main(minutes: int, memory_mb: int, file: Path | None) -> None:
         paths = os.pathsep.join(filter(None, [BENCHMARKS, os.environ.get("PYTHONPATH")]))
         for id in NODES:
             nodes.start(id, options + listeners.options(id), {**os.environ, "PYTHONPATH": paths})
-            resource.prlimit(nodes.started[id].pid, resource.RLIMIT_DATA, (memory_mb * 10**6,) * 2)
         load = Load(stack, url, listeners)
         first_terms, rows = load.terms(), []
         click.echo("  ".join(("minute", *MEASURES, "cpu_percent", "elections", "failures")))
         for minute in range(1, minutes + 1):
-            row = {"minute": minute, **one_minute(nodes, server)}
+            row = {"minute": minute, **one_minute(nodes, server, memory_mb)}
             row |= {"elections": sum(load.terms()) - sum(first_terms), "failures": load.failures.total()}
             click.echo("  ".join(f"{round(value, 1):>{len(name)}}" for name, value in row.items()))
             rows.append(row)
