@@ -3,6 +3,7 @@
 import errno
 import os
 import shutil
+import signal
 import tempfile
 from contextlib import closing
 from unittest.mock import Mock
@@ -276,3 +277,16 @@ def test_status_drops_the_disk_figures_and_their_warning_once_they_are_unknown(t
         place(tmp_path, monkeypatch)
         site.until(lambda: not site.codes("n1"))
         assert site.client().status()["nodes"][0]["disk"] is None
+
+
+def test_time_limit_of_a_signal_handler_is_not_taken_for_unknown_free_space(tmp_path, monkeypatch):
+    def time_limit(*_):
+        raise TimeoutError
+
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: signal.raise_signal(signal.SIGUSR1))
+    before = signal.signal(signal.SIGUSR1, time_limit)
+    try:
+        with pytest.raises(TimeoutError):
+            free_bytes(tmp_path)
+    finally:
+        signal.signal(signal.SIGUSR1, before)

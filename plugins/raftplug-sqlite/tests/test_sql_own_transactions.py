@@ -51,6 +51,14 @@ def test_read_behind_another_thread_logs_nothing_although_its_thread_has_used_th
     assert warnings() == 0
 
 
+def test_read_behind_another_thread_logs_nothing_although_its_thread_has_a_snapshot_open(open_one, warnings):
+    viewer, writer = open_one(isolation_level="SNAPSHOT"), open_one(check_same_thread=False)
+    viewer.execute("select a from t").fetchall()
+    in_other_thread(writer.execute, WRITE)
+    read(open_one())
+    assert warnings() == 0
+
+
 @pytest.mark.parametrize("is_own", [True, False])
 def test_transaction_in_another_cluster_neither_causes_nor_hides_the_warning(open_one, warnings, is_own):
     writer, reader = open_one(check_same_thread=False), open_one()
