@@ -186,7 +186,7 @@ CODES: Final = {
         "again automatically.",
     ),
     "archive_gap": _Code(
-        "The archive was so far behind that the node compacted entries without archiving them.",
+        "The node compacted entries without archiving them: its backlog was full, or lost in a restart.",
         "Repair the archive, then run `raftplug backup`. A restore can continue past the gap only with another node's "
         "copy of the archive.",
     ),

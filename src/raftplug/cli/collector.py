@@ -1,4 +1,4 @@
-"""Schedules garbage collections in `raftplug node`, so that its memory levels off but a large state causes no pause.
+"""Schedules garbage collections in `raftplug node`, so that its memory levels off and long pauses are rare.
 
 Reference counting frees almost everything.  The rest are cycles, such as failed TLS connections, or deleted records
 whose parts refer back to them.  A collection holds the GIL, which stalls heartbeats, so its cost decides when it runs:

@@ -59,7 +59,7 @@ class _WaitWarning:
         self._quiet_until = 0
 
     def turn(self, now: int, last_allowed: int) -> None:
-        """Time the newest entry until it is written, and then the next newest.  Warn if it is held back for long."""
+        """Time the newest entry until it is written, and then whichever is newest.  Warn if it waits for long."""
         raft = self._context.raft
         if not raft.stable < self._timed <= raft.log.last_index:
             self._timed = raft.log.last_index

@@ -34,7 +34,7 @@ from raftplug.transport.redis.wire import Wire
 _logger = logging.getLogger("raftplug")
 
 SETTLE_S: Final = 5.0
-"""The least age of a connection that is replaced because a proxy may by now lead to a better server."""
+"""The minimum age of a connection before it is replaced to reach a proxy's new primary."""
 
 _SLOWEST_BYTES_PER_S: Final = 32 << 10  # The slowest acceptable rate for a frame to drain from network buffers.
 _MAX_BACKOFF_S: Final = 0.2  # Less than an election timeout, so that a server restart causes no election.

@@ -3,7 +3,7 @@
 While the queue is unavailable, a task that publishes its retry or its successor has to wait: a *stall*.  If a time
 limit interrupted the task then, Celery would acknowledge it, and that work would be lost.  So each limit is postponed
 by the time that the task has stalled, which stalls.py measures.  Likewise a task that is cancelled at a shutdown is not
-acknowledged, so that it returns to the queue.  And the death of a pool process does not lose a chord.
+acknowledged, so that it returns to the queue.  And the death of a pool process need not lose a chord.
 
 Celery has no hooks for these, so this module patches its classes.  Each patch first checks with `are_unchanged` that
 the members which it relies on exist.  If they do not, it logs a warning and leaves Celery as it is.
