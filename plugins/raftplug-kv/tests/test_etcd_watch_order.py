@@ -163,6 +163,38 @@ def test_each_watch_gets_each_revision_once_and_in_order_whatever_its_stream_req
         cluster.run(race(cluster, random.Random(seed), has_sink))
 
 
+def test_progress_request_that_overtakes_a_catch_up_repeats_no_event():
+    async def watch():
+        kv, stream, events = AsyncKV(cluster.client, 60), Stream(random.Random(0)), asyncio.Queue()
+        written = [await kv.put(b"a/1", bytes(LARGE)) for _ in range(12)]
+        backend = Backend(cluster.nodes["n1"], "default", Responses(lambda value: value), Budget(print))
+
+        async def requests():
+            stream.create(b"a/", written[0])
+            yield await stream.requests.get()
+            await events.get()
+            yield {"op": "progress"}
+
+        async def read():
+            async for response, _ in Watches(backend, requires_leader=False, sink=stream).responses(requests()):
+                stream.received.append(dict(response))
+                if response.get("events"):
+                    events.put_nowait(None)
+                if len(written) < 30:  # The store moves on while the client handles each response.
+                    written.append(await kv.put(b"a/1", b""))
+                    await asyncio.sleep(1)
+
+        reader = asyncio.create_task(read())
+        await asyncio.sleep(60)
+        reader.cancel()
+        assert any(response.get("watch_id") == -1 for response in stream.received)
+        stream.check()
+        assert stream.watches[1].revisions == written
+
+    with VirtualCluster(Machine) as cluster:
+        cluster.run(watch())
+
+
 def test_only_the_event_at_the_compacted_revision_lacks_prev_kv():
     async def watch():
         kv, stream = AsyncKV(cluster.client, 60), Stream(random.Random(0))
