@@ -167,8 +167,8 @@ MUTANTS = (
         "a completely full disk counts as unlimited",
         "_util/disks.py",
         "free_bytes",
-        "disk.free or disk.total",
-        "disk.free",
+        "0 if 0 < disk.total < _ABSURD_BYTES else UNLIMITED",
+        "UNLIMITED",
         tests=(
             "tests/system/test_other_disks.py::test_free_space_of_a_completely_full_disk_is_zero_instead_of_unlimited",
         ),
@@ -177,8 +177,8 @@ MUTANTS = (
         "the journal takes a completely full disk for unlimited",
         "storage/files.py",
         "Files.free",
-        "if found.f_blocks",
-        "if found.f_bavail",
+        "if disk.total",
+        "if disk.free",
         tests=(
             "tests/system/test_other_disks.py::test_free_space_of_a_completely_full_disk_is_zero_instead_of_unlimited",
         ),
