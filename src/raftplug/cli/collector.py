@@ -31,13 +31,13 @@ _MIDDLE_S: Final = 0.01  # The middle generation is due once young collections h
 _MIDDLE_GROWTH: Final = 1.25  # It is also due once the resident size has grown by this factor.
 _FULL_GROWTH: Final = 2  # A full collection is due once the heap exceeds the need by this factor.
 _HARMLESS_GROWTH: Final = 1.5  # The same for the resident size, while a needless collection would be harmless.
-_SMALL_BLOCKS: Final = 500_000  # A full collection of a heap this small takes less than 0.1 s.
+_SMALL_BLOCKS: Final = 500_000  # Scanning a heap this small takes about 0.1 s.
 _UNMEASURED_INTERVAL_S: Final = 10  # Between full collections of a small heap whose resident size is unknown.
 _HEAP_PER_STATE_BYTE: Final = 16  # The most memory that one more byte of state explains.
 _HEAP_PER_BUFFER_BYTE: Final = 2
 _MIN_STATE_BYTES: Final = 1 << 20  # Added to each state, so that the relative growth of a tiny one means nothing.
 _LISTENER_BYTES: Final = 640 << 20  # What a listener may hold for stalled clients.  No footprint includes it.
-_HARMLESS_BLOCKS: Final = 1_500_000  # A full collection of this many live blocks is too short to cause an election.
+_HARMLESS_BLOCKS: Final = 1_500_000  # Scanning this many blocks takes up to 0.4 s.  Freeing garbage adds to that.
 
 _AVOID_CYCLES: Final = "avoid reference cycles in the state, for example by referring to objects by id"
 _REPORT_SIZE: Final = "define state_sizes() in your state machine, so that its growth is not taken for garbage"
