@@ -37,7 +37,7 @@ _HEAP_PER_STATE_BYTE: Final = 16  # The most memory that one more byte of state 
 _HEAP_PER_BUFFER_BYTE: Final = 2
 _MIN_STATE_BYTES: Final = 1 << 20  # Added to each state, so that the relative growth of a tiny one means nothing.
 _LISTENER_BYTES: Final = 640 << 20  # What a listener may hold for stalled clients.  No footprint includes it.
-_HARMLESS_BLOCKS: Final = 1_500_000  # Scanning this many blocks takes up to 0.4 s.  Freeing garbage adds to that.
+_HARMLESS_BLOCKS: Final = 1_500_000  # Up to this size, a collection without garbage rarely causes an election.
 
 _AVOID_CYCLES: Final = "avoid reference cycles in the state, for example by referring to objects by id"
 _REPORT_SIZE: Final = "define state_sizes() in your state machine, so that its growth is not taken for garbage"
