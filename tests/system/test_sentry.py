@@ -79,7 +79,7 @@ assert has_traced("FROM orders")
 """
 CELERY = """
 import raftplug_queue.celery
-from celery import Celery, chord, group
+from celery import VERSION, Celery, chord, group
 from celery.contrib.testing.worker import start_worker
 
 app = Celery("shop", broker="raftplug+memory://shop", backend="raftplug://")
@@ -100,9 +100,13 @@ with start("queue"), start_worker(app, perform_ping_check=False):
             add.delay(1, 2, retries=1),
             (add.s(1, 2) | add.s(3)).delay(),
             group(add.s(number) for number in range(3)).delay(),
-            chord([add.si(1) | group(add.si(2), add.si(3)), add.si(4)], echo.s()).delay(),
+            chord([add.si(1) | add.si(2), add.si(4)], echo.s()).delay(),
         ]
-    assert [each.get(60, disable_sync_subtasks=False) for each in results] == [3, 6, [0, 1, 2], [[2, 3], 4]]
+        expected = [3, 6, [0, 1, 2], [2, 4]]
+        if VERSION >= (5, 7):  # Earlier versions give this chord the size of its inner group, with any backend.
+            results.append(chord([add.si(1) | group(add.si(2), add.si(3)), add.si(4)], echo.s()).delay())
+            expected.append([[2, 3], 4])
+    assert [each.get(60, disable_sync_subtasks=False) for each in results] == expected
     assert isinstance(add.delay("text").get(60, propagate=False, disable_sync_subtasks=False), TypeError)
 assert has_traced("queue.process") and has_traced("TypeError")
 """
