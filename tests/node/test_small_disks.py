@@ -16,6 +16,7 @@ from raftplug.kit.probes import unready
 from raftplug.replica.leader import full_disk
 from support.blobs import Blob, MeasuredBlob
 from support.deployment import IDS, Deployment
+from support.file_jobs import seeded_file_jobs
 from support.processes import invoke
 from support.small_disks import PLENTY, SmallDisks
 
@@ -28,6 +29,13 @@ class Page(raftplug.Replicated):
     @raftplug.replicated
     def put(self, data):
         self.data = data
+
+
+@pytest.fixture(autouse=True)
+def immediate_file_jobs():
+    """Virtual time does not wait for the threads that create and remove files, so their work must take no time."""
+    with seeded_file_jobs(0, most_syncs=0):
+        yield
 
 
 @contextlib.contextmanager

@@ -18,12 +18,12 @@ MOST_SYNCS = 8  # A job runs after at most this many syncs, and counts as done a
 class _Job(Future):
     """A job that changes the files after some syncs, and is done after some more, or as soon as it is awaited."""
 
-    def __init__(self, work, chance):
+    def __init__(self, work, chance, most_syncs):
         super().__init__()
         self._work, self._outcome = work, Future()
         # About half of the jobs run immediately, so that a new pair takes space for as long as it is pending.
-        self._runs_in = chance.choice((0, chance.randint(0, MOST_SYNCS)))
-        self._ends_in = self._runs_in + chance.randint(0, MOST_SYNCS)
+        self._runs_in = chance.choice((0, chance.randint(0, most_syncs)))
+        self._ends_in = self._runs_in + chance.randint(0, most_syncs)
 
     def advance(self, syncs):
         self._runs_in -= syncs
@@ -42,13 +42,13 @@ class _Job(Future):
 
 
 @contextlib.contextmanager
-def seeded_file_jobs(seed):
+def seeded_file_jobs(seed, most_syncs=MOST_SYNCS):
     """Within this context, a directory's background jobs advance with its syncs, and in the same thread."""
     chance, jobs = random.Random(seed), defaultdict(list)
     sync, close = Files.sync, Files.close
 
     def beside(files, work):
-        job = _Job(work, chance)
+        job = _Job(work, chance, most_syncs)
         job.advance(0)
         jobs[files].append(job)
         return job
