@@ -177,7 +177,8 @@ def test_sql_dump_and_load_errors_name_a_full_or_missing_temporary_directory(tmp
         ):
             assert str(temporary[0]) in run(cluster, temporary, *words).stderr.decode(), words
         opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-        for route, body in (("backup", None), ("load", data)):
+        # urllib reads the response only after it has sent the body, which is too large for the socket's buffers.
+        for route, body in (("backup", None), ("load", data + bytes(64 * MIB))):
             with pytest.raises(urllib.error.HTTPError) as raised:
                 opener.open(f"http://127.0.0.1:{port}/db/{route}", body, TIMEOUT)
             with raised.value as response:

@@ -21,6 +21,7 @@ from pathlib import Path
 
 import pytest
 from pyrqlite import dbapi2
+from raftplug_sqlite.rqlite import transfers
 from raftplug_sqlite.rqlite.requests import parse
 
 from raftplug import Node
@@ -190,6 +191,19 @@ def test_invalid_request_gets_status_4xx_and_executes_no_statement(port):
     assert request(port, "/db/execute")[0] == 405
     assert request(port, "/db/execute", [insert(1)], headers={"Origin": "http://example.com"})[0] == 403
     assert ids(port) == []
+
+
+def test_client_that_is_still_sending_a_large_upload_learns_why_it_is_refused(tmp_path, monkeypatch):
+    monkeypatch.setattr(transfers, "_CONCURRENT", 0)
+    with served(tmp_path, 1) as (port,):
+        for connection in ("close", "keep-alive"):
+            status, text = request(port, "/db/load", bytes(64 << 20), headers={"Connection": connection})
+            assert status == 503 and b"already in progress" in text
+
+
+def test_upload_on_a_persistent_connection_is_refused_before_its_body_is_sent(port, monkeypatch):
+    monkeypatch.setattr(transfers, "_CONCURRENT", 0)
+    assert request(port, "/db/load", b"", headers={"Content-Length": "1000"})[0] == 503
 
 
 def test_load_logs_a_warning_about_a_default_that_uses_the_time_zone(port, caplog):

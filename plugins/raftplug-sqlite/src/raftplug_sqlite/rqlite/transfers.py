@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import gzip
 import sqlite3
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -90,13 +90,29 @@ class Transfers:
 
     async def load(self, request: Request, options: Options) -> Response:
         """Load the request's body into the database, once all of it has arrived."""
+        pieces = pieces_of(request, self._max_bytes)
+        try:
+            return await self._load(pieces, options)
+        except (OSError, Overloaded):
+            # Closing a socket with unread data resets it.  A client that is still sending would never see the error.
+            if _closes_connection(request):
+                async for _ in pieces:
+                    pass
+            raise
+
+    async def _load(self, pieces: AsyncIterator[bytes], options: Options) -> Response:
         database = Database(self._node, self._group, timeout=options.timeout)
         with self._file() as path:
             with temporary.writing(path) as file:
-                async for piece in pieces_of(request, self._max_bytes):
+                async for piece in pieces:
                     await asyncio.to_thread(file.write, piece)
             try:
                 await asyncio.to_thread(loads.load, database, path, replace=True, max_bytes=self._max_bytes)
             except sqlite3.Error as error:
                 return answer({"results": [{"error": str(error)}]}, options)
         return answer({"results": []}, options)
+
+
+def _closes_connection(request: Request) -> bool:
+    """Return whether the server closes the connection after its response.  If not, it discards an unread body."""
+    return request.scope["http_version"] == "1.0" or "close" in request.headers.get("connection", "").lower()
