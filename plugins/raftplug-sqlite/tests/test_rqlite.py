@@ -201,9 +201,16 @@ def test_client_that_is_still_sending_a_large_upload_learns_why_it_is_refused(tm
             assert status == 503 and b"already in progress" in text
 
 
-def test_upload_on_a_persistent_connection_is_refused_before_its_body_is_sent(port, monkeypatch):
+@pytest.mark.parametrize("headers", [{}, {"Connection": "close", "Expect": "100-continue"}])
+def test_upload_is_refused_before_its_body_is_sent_if_the_client_can_get_that_answer(port, monkeypatch, headers):
     monkeypatch.setattr(transfers, "_CONCURRENT", 0)
-    assert request(port, "/db/load", b"", headers={"Content-Length": "1000"})[0] == 503
+    monkeypatch.setattr(transfers, "pieces_of", lambda *_: None)  # Reading the body would fail the request.
+    assert request(port, "/db/load", b"", headers={"Content-Length": "1000", **headers})[0] == 503
+
+
+def test_refused_upload_keeps_its_reason_if_its_body_is_also_too_large(port, monkeypatch):
+    monkeypatch.setattr(transfers, "_CONCURRENT", 0)
+    assert request(port, "/db/load", bytes(2**20 + 1), headers={"Connection": "close"})[0] == 503
 
 
 def test_load_logs_a_warning_about_a_default_that_uses_the_time_zone(port, caplog):

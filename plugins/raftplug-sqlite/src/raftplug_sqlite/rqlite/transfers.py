@@ -16,7 +16,7 @@ from starlette.responses import FileResponse, Response
 from starlette.types import Message, Receive, Scope, Send
 
 from raftplug import Node
-from raftplug.errors import InvalidArgument, Overloaded
+from raftplug.errors import InvalidArgument, Overloaded, TooLarge
 from raftplug_sqlite import dumps, loads, temporary
 from raftplug_sqlite.client import Database
 from raftplug_sqlite.rqlite.answers import answer
@@ -94,10 +94,10 @@ class Transfers:
         try:
             return await self._load(pieces, options)
         except (OSError, Overloaded):
-            # Closing a socket with unread data resets it.  A client that is still sending would never see the error.
-            if _closes_connection(request):
-                async for _ in pieces:
-                    pass
+            if _would_miss_early_response(request):
+                with suppress(InvalidArgument, TooLarge):
+                    async for _ in pieces:
+                        pass
             raise
 
     async def _load(self, pieces: AsyncIterator[bytes], options: Options) -> Response:
@@ -113,6 +113,9 @@ class Transfers:
         return answer({"results": []}, options)
 
 
-def _closes_connection(request: Request) -> bool:
-    """Return whether the server closes the connection after its response.  If not, it discards an unread body."""
-    return request.scope["http_version"] == "1.0" or "close" in request.headers.get("connection", "").lower()
+def _would_miss_early_response(request: Request) -> bool:
+    """Return whether the client may get a connection reset instead of a response that is sent before its body is read.
+
+    Closing a socket with unread data resets it.  A client that sends `Expect` watches for an early response.
+    """
+    return "close" in request.headers.get("connection", "").lower() and "expect" not in request.headers
