@@ -144,7 +144,7 @@ def test_failures_survived_assumes_the_worst_combination_of_failures(voters, out
 
 
 def answers():
-    """Return the statuses of three healthy nodes of release 0.5.0."""
+    """Return the statuses of three healthy nodes."""
     rows = {id: {"id": id, "role": "follower", "leader": "n1", "term": 1, "voters": list(IDS)} for id in IDS}
     rows["n1"]["role"] = "leader"
     return rows
@@ -154,9 +154,8 @@ def answers():
     ("id", "fields"),
     [
         ("n1", {"peer_states": [{"id": "n2", "reachable": False}]}),
-        ("n2", columns([Problem("no_leader", "knows no leader")])),
+        ("n1", {"unacknowledging": ["n2"]}),
         ("n2", columns([Problem("disk_full", "full")])),
-        ("n3", {"key_refused_by": ["n2"]}),
     ],
 )
 def test_merge_status_lowers_the_number_of_tolerated_failures_when_a_voter_is_impaired(id, fields):

@@ -3,7 +3,7 @@
 from mutants.mutant import Mutant
 
 VERIFIER, SEALER = "replica/agreement/verifier.py", "replica/agreement/sealer.py"
-OLD_RULES = "replica/leader/upgrades.py", "Upgrades.reach_rules", "self.reach(version)", "True"
+OLD_RULES = "replica/leader/upgrades.py", "Upgrades.reach_latest", "self.reach(version)", "True"
 
 MUTANTS = tuple(
     Mutant(*fields, deployments=scenario)

@@ -161,8 +161,10 @@ def test_witness_added_again_as_a_full_member_needs_a_new_data_directory(world: 
     world.nodes["n3"] = node
     with pytest.raises(WrongDirectory, match="n3 is no witness now, and was a witness"):
         world.run(10_000)
-    with pytest.raises(WrongDirectory, match="move the directory aside, and add it again"):
+    # After a restart, it is refused as soon as it knows that the entry which added it is committed.
+    with pytest.raises(WrongDirectory, match="move the directory aside, and add it again"):  # noqa: PT012
         world.boot("n3")
+        world.run(10_000)
     assert not world.machines["n3"].executed
 
 

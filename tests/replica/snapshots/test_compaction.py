@@ -90,7 +90,7 @@ def test_entries_commit_while_stream_snapshot_blocks(tmp_path):
         node = stack.enter_context(Node("n", peers=["n"], data_dir=tmp_path, state_machine=Streaming(parts), **options))
         stack.callback(release.set)
         for _ in range(5):
-            node.propose(ENTRY)
+            node.propose(ENTRY).result()
         assert blocked.wait(30)
         assert [node.propose(ENTRY).result() for _ in range(3)] == [6, 7, 8]
         assert not node.status()["sizes"]["snapshot"]

@@ -1,8 +1,8 @@
 """A leader's per-term state: whether it may accept requests, what time it logs, and leadership transfers.
 
 **Accepting requests.**  Winning the election is not enough.  The cluster must have its id, and this replica's state
-must not be known to be wrong.  To accept proposals, the leader also needs code that is allowed to execute them, and a
-trustworthy wall clock.
+must not be known to be wrong.  A new group must have committed its versions.  To accept proposals, the leader also
+needs code that is allowed to execute them, and a trustworthy wall clock.
 
 **Logged time.**  State machines and sessions have no clock, since all replicas must compute the same results.  They use
 the time that the leader writes into entries.  A new leader continues from the last time in its log, using its own
@@ -22,6 +22,7 @@ if not cython.compiled:
     from raftplug.core import Raft
     from raftplug.replica.apply.applier import Applier
     from raftplug.replica.environment import Context
+    from raftplug.replica.leader.founding import Founding
     from raftplug.replica.members.directory_ids import DirectoryIds
     from raftplug.replica.replica_status import ReplicaStatus
 
@@ -36,6 +37,7 @@ class Leadership:
         context: the objects shared by the parts of a replica.
         applier: its session table holds the last logged time.
         directory_ids: reports whether the cluster has an id.
+        founding: reports whether a new group has committed its versions.
 
     Attributes:
         elected_us: when this replica was elected, µs.
@@ -60,6 +62,7 @@ class Leadership:
     _raft: Raft
     _election_us: cython.longlong
     _directory_ids: DirectoryIds
+    _founding: Any  # None once the founding is over, to avoid rechecking.
     _replica_status: ReplicaStatus
     _applier: Applier
     _term: cython.longlong  # The term to which `elected_us` belongs.
@@ -73,7 +76,7 @@ class Leadership:
     _wall_read_at: cython.longlong
     _has_wrong_clock: Callable[[Any], bool]
 
-    def __init__(self, context: Context, applier: Applier, directory_ids: DirectoryIds) -> None:
+    def __init__(self, context: Context, applier: Applier, directory_ids: DirectoryIds, founding: Founding) -> None:
         self.elected_us = 0
         self.transfers = 0
         self.moves_until = 0
@@ -83,6 +86,7 @@ class Leadership:
         self._raft = context.raft
         self._election_us = 1000 * context.settings.election_timeout_ms
         self._directory_ids = directory_ids
+        self._founding = founding
         self._replica_status = context.replica_status
         self._applier = applier
         self._term = 0
@@ -133,10 +137,17 @@ class Leadership:
         return False
 
     @cython.ccall
+    def is_founding(self) -> cython.bint:
+        """Whether the group is new, and has yet to commit its versions.  Writes and linearizable reads wait."""
+        if self._founding is not None and self._founding.is_over():
+            self._founding = None
+        return self._founding is not None
+
+    @cython.ccall
     def takes_proposals(self) -> cython.bint:
         """Whether this replica leads, may execute new entries, and knows the time if its state machine needs it."""
         is_open = self._raft.role == LEADER and self.open_term >= self._raft.term and self.may_acknowledge()
-        return is_open and (not self._logs_time or self.knows_time())
+        return is_open and not self.is_founding() and (not self._logs_time or self.knows_time())
 
     @cython.ccall
     def knows_time(self) -> cython.bint:

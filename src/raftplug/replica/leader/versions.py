@@ -3,7 +3,7 @@
 A state machine declares a `version`, and may behave differently at a higher one.  Nodes are upgraded one at a time, yet
 all replicas must change their behaviour at the same entry.  So while the leader's version is above the group's, it asks
 the members for their versions once a second.  When all of them have a higher version, its next TICK entry raises the
-group's version.
+group's version.  `founding.py` decides which members may stay silent.
 
 The group's version never decreases.  A member with an older state machine stops at that entry, and reports which
 version it needs.
@@ -22,6 +22,7 @@ if not cython.compiled:
     from raftplug.core import Raft
     from raftplug.replica.apply.applier import Applier
     from raftplug.replica.environment import Context, Send
+    from raftplug.replica.leader.founding import Founding
     from raftplug.replica.leader.upgrades import Upgrades
 
 _VERSION: Final = Struct("<I")
@@ -38,6 +39,7 @@ class Versions:
         context: the objects shared by the parts of a replica.
         applier: holds the state machine.
         upgrades: provides the members' protocol versions.
+        founding: decides which members must report their versions.
 
     Attributes:
         is_held: whether the version must not change, because this node may run the wrong state machine for the log.
@@ -49,16 +51,18 @@ class Versions:
     _raft: Raft
     _send: Send
     _upgrades: Upgrades
+    _founding: Founding
     _applier: Applier
     _own_version: cython.longlong
     _member_versions: dict[Id, int]
     _term: cython.longlong  # The term in which `_member_versions` was collected.  Older responses may be stale.
     _ask_at: cython.longlong
 
-    def __init__(self, context: Context, applier: Applier, upgrades: Upgrades) -> None:
+    def __init__(self, context: Context, applier: Applier, upgrades: Upgrades, founding: Founding) -> None:
         self._raft = context.raft
         self._send = context.send
         self._upgrades = upgrades
+        self._founding = founding
         self._applier = applier
         self._own_version = applier.abilities.version
         self.is_held = False
@@ -69,7 +73,7 @@ class Versions:
 
     @cython.ccall
     def agreed(self) -> cython.longlong:
-        """Return the highest state machine version that every member has confirmed in this term.
+        """Return the highest state machine version that the members have confirmed in this term.
 
         Return 0 if the group's version must not rise now, for example because the last migration has failed.
         """
@@ -84,14 +88,17 @@ class Versions:
         return self.confirmed()
 
     def confirmed(self) -> int:
-        """Return the lowest state machine version among the members; 0 if any member has not responded in this term.
+        """Return the lowest state machine version that the members have reported in this term; 0 if too few have.
 
         Witnesses do not count.  If this leader has given up waiting for the members, return its own version.
         """
         if self._is_overdue():
             return self._own_version
         known = self._member_versions if self._term == self._raft.term else {}
-        return min([self._own_version] + [known.get(member, 0) for member in self._others()])
+        reported = {member: known[member] for member in self._others() if member in known}
+        if not self._founding.has_enough({self._raft.id, *self._raft.configuration.witnesses, *reported}):
+            return 0
+        return min(self._own_version, min(reported.values(), default=NEVER))
 
     def lagging(self) -> list[Id]:
         """Return the members that are not known to have this leader's version."""
@@ -108,7 +115,9 @@ class Versions:
         """
         if not self._applier.is_sealed:
             return not self._upgrades.is_missing(HAS_SEALS)
-        return self._applier.sessions.protocol.version < self._upgrades.common_rules()
+        if self._founding.is_new():
+            return False  # There is no state to migrate.
+        return self._applier.sessions.protocol.version < self._upgrades.common_version()
 
     def notes(self) -> list[str]:
         """Return a line for the leader's `status` about each member that keeps the group at an older version."""

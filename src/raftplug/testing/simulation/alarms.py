@@ -35,6 +35,7 @@ class Alarms(Register):
         moments: the timeline to which the state machine reports the times and events that it sees, for checking.
     """
 
+    version = 2  # Above a group's initial version, so that a new group has to raise it.
     moments: Timeline
 
     def __init__(self, log: Log | None = None) -> None:
@@ -69,6 +70,11 @@ class Alarms(Register):
         if at.time_us < self._time_us:
             self.moments.violated(
                 f"time must never decrease, but it went from {self._time_us} to {at.time_us} at entry {index}"
+            )
+        if at.version != self.version:
+            self.moments.violated(
+                f"a new group must start at its members' version, {self.version}, but entry {index} was applied at "
+                f"version {at.version}"
             )
         self._time_us = at.time_us
         entropy = at.random(position).getrandbits(32)

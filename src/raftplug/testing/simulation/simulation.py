@@ -105,6 +105,7 @@ class Simulation(World):
 
     def run_faults(self) -> None:
         """Run only the fault phase, without the liveness phase.  Raise `Violation` at the first violated invariant."""
+        self.faults.processes.withhold_member()
         self.after(self.random.randint(0, 50 * MS), self.faults.next)
         self.after(self.random.randint(0, 50 * MS), self.answers.next_probe)
         self.after(self.random.randint(0, 50 * MS), self.callers.next)
