@@ -149,7 +149,9 @@ def test_the_last_voter_that_may_lead_cannot_leave(world: World) -> None:
 
 
 @pytest.mark.slow_cases
-def test_witness_added_again_as_a_full_member_needs_a_new_data_directory(world: World) -> None:
+def test_witness_added_again_as_a_full_member_needs_a_new_data_directory(core: Any) -> None:
+    # The leader keeps its log.  If it sent a full snapshot instead, the directory would no longer be a witness's.
+    world = World(core, settings=Settings(snapshot_entries=10, keep_entries=100), witnesses=("n3",))
     add_to(world, 30)
     world.until(lambda: driver(world).raft.snapshot_index > 0)
     with contextlib.suppress(Removed):
@@ -161,10 +163,8 @@ def test_witness_added_again_as_a_full_member_needs_a_new_data_directory(world: 
     world.nodes["n3"] = node
     with pytest.raises(WrongDirectory, match="n3 is no witness now, and was a witness"):
         world.run(10_000)
-    # After a restart, it is refused as soon as it knows that the entry which added it is committed.
-    with pytest.raises(WrongDirectory, match="move the directory aside, and add it again"):  # noqa: PT012
+    with pytest.raises(WrongDirectory, match="move the directory aside, and add it again"):
         world.boot("n3")
-        world.run(10_000)
     assert not world.machines["n3"].executed
 
 
