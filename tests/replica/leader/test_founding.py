@@ -5,12 +5,13 @@ import pytest
 from raftplug import Replicated, replicated
 from raftplug._base.constants import MACHINE_VERSION
 from raftplug._base.operations import MakeSnapshot
-from raftplug._base.protocol import SUPPORTED
+from raftplug._base.protocol import OLDEST, SUPPORTED
 from raftplug._base.settings import Settings
 from raftplug._machine.state_machine import Snapshot
 from raftplug.classes.calls import ONCE
 from raftplug.core import Future
 from raftplug.errors import MachineFailed
+from support.protocols import report_version, supporting
 from support.world import IDS, Counter, World
 
 
@@ -142,3 +143,31 @@ def test_absent_member_holds_a_stored_group_back_only_if_it_has_ever_run(core, h
         start(world, id, 3)
     world.run(5_000)
     assert first_write(world) == version
+
+
+def test_running_member_with_an_older_release_holds_a_new_group_at_its_protocol(core):
+    world = World(core, machine=machine_of_version(3))
+    world.restart("n3", settings=Settings(lead_reluctance=5))
+    report_version(world.nodes["n3"], OLDEST)
+    assert first_write(world) == 3
+    world.run(2_000)
+    assert world.driver("n1").sessions.protocol.version == OLDEST
+    world.restart("n3")
+    world.run(2_000)
+    assert world.driver("n1").sessions.protocol.version == SUPPORTED
+
+
+@pytest.mark.parametrize(("has_run", "protocol"), [(True, OLDEST), (False, SUPPORTED)])
+def test_absent_member_that_has_run_holds_a_stored_group_at_the_oldest_supported_protocol(core, has_run, protocol):
+    with supporting(3):
+        world = World(core, machine=Counter)
+        if not has_run:
+            world.cut.add("n3")
+        first_write(world, {"add": 1})
+        world.run(1_000)
+    world.cut.add("n3")
+    for id in ("n1", "n2"):
+        world.restart(id)
+    assert first_write(world, {"add": 1}) == 2
+    world.run(1_000)
+    assert world.driver("n1").sessions.protocol.version == protocol
