@@ -20,6 +20,8 @@ from raftplug_sqlite.django.times import zone_files
 from raftplug_sqlite.syntax import tokens
 
 ALL: Final = ("math", "python", "zones")
+USER_FUNCTIONS: Final = "functions"
+"""The part for a plugin's SQL functions.  Nothing can describe what they depend on, so it has no value."""
 _INEXACT: Final = (
     *("exp", "ln", "log", "log2", "log10"),
     *("sin", "cos", "tan", "asin", "acos", "atan"),
