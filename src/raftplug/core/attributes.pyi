@@ -39,6 +39,7 @@ from raftplug.node.group_commit import GroupCommit as GroupCommit
 from raftplug.node.request_batcher import RequestBatcher as RequestBatcher
 from raftplug.node.trust.admission import Admission as Admission
 from raftplug.node.turn import Turn as Turn
+from raftplug.replica.agreement.routine import Routine as Routine
 from raftplug.replica.apply.applier import Applier as Applier
 from raftplug.replica.apply.checksums import checksum_of as checksum_of
 from raftplug.replica.apply.job import MachineJob as MachineJob

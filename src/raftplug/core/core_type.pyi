@@ -38,6 +38,7 @@ class Core(Protocol):
     RequestBatcher: type[attributes.RequestBatcher]
     Requester: type[attributes.Requester]
     Requests: type[attributes.Requests]
+    Routine: type[attributes.Routine]
     Sender: type[attributes.Sender]
     Sessions: type[attributes.Sessions]
     Stuck: type[attributes.Stuck]

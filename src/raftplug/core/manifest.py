@@ -57,6 +57,7 @@ EXPORTS: Final = {
     "replica/leader/ticks.py": "Ticks",
     "replica/requests/proposals.py": "Proposals",
     "replica/requests/reads.py": "Reads",
+    "replica/agreement/routine.py": "Routine",
     "replica/execution.py": "Execution",
     "replica/dispatch.py": "Requests",
     "replica/leader/stuck.py": "Stuck",

@@ -9,6 +9,7 @@ Permissions are read for every request and change rarely, so they are cached as 
 """
 
 from collections.abc import Callable
+from functools import cache
 from typing import Any
 
 from raftplug._base.constants import STALE
@@ -18,6 +19,14 @@ from raftplug.errors import RaftplugError, Unavailable
 
 Refusal = Callable[[], RaftplugError]
 """A function that creates the error explaining why this replica refuses a request."""
+
+
+@cache
+def _flags_of(statuses: tuple[Status, ...]) -> tuple[Any, ...]:
+    """Return `is_witness`, and then whether the statuses permit each member of `May`, in its order."""
+    permitted = permissions_of(statuses)
+    is_witness = None if Status.JOINING in statuses else Status.WITNESS in statuses
+    return (is_witness, *[each in permitted for each in May])
 
 
 @cython.final
@@ -51,7 +60,8 @@ class ReplicaStatus:
         """Return whether a status currently applies, even if it is not the most severe one."""
         return status in self.statuses
 
-    def change(self, status: Status, holds: bool, refusal: Any = None) -> None:
+    @cython.ccall
+    def change(self, status: Status, holds: cython.bint, refusal: Any = None) -> None:
         """Set or clear a status.
 
         Some statuses are final and cannot be cleared.  Setting a status may clear another: see `statuses_after`.
@@ -66,17 +76,19 @@ class ReplicaStatus:
         if holds != (status in self.statuses):
             self._set_statuses(statuses_after(self.statuses, status, holds))
 
+    @cython.cfunc
     def _set_statuses(self, statuses: tuple[Status, ...]) -> None:
         self.statuses = statuses
-        permitted = permissions_of(statuses)
-        self.is_witness = None if Status.JOINING in statuses else Status.WITNESS in statuses
-        self.may_vote = May.VOTE in permitted
-        self.may_lead = May.LEAD in permitted
-        self.may_write = May.WRITE in permitted
-        self.may_read = May.READ in permitted
-        self.may_answer = May.ANSWER in permitted
-        self.may_apply = May.APPLY in permitted
-        self.may_save = May.SAVE in permitted
+        (
+            self.is_witness,
+            self.may_vote,
+            self.may_lead,
+            self.may_write,
+            self.may_read,
+            self.may_answer,
+            self.may_apply,
+            self.may_save,
+        ) = _flags_of(statuses)
 
     @cython.ccall
     def takes_read(self, consistency: Any) -> cython.bint:

@@ -125,6 +125,7 @@ class Replayer:
         applier = self._applier
         seal = self.check.next_seal
         applier.skipped = first if first in self._skipped else 0
+        applier.skip_cause = self._skipped.get(first, "")
         if applier.abilities.tracks:
             applier.is_checked = applier.is_sealed and seal is not None
             applier.schemas.author = self.check.schema_author(first)

@@ -21,7 +21,7 @@ from raftplug._util.points import Point, microseconds, shown_time
 from raftplug.client.backup import Backup, Progress
 from raftplug.errors import InvalidArgument, MalformedMessage
 from raftplug.replica.agreement.entries import Act, Seal
-from raftplug.replica.skips import SKIP, decision_in
+from raftplug.replica.skips import SKIP, cause_in, decision_in
 from raftplug.storage.archive.files import folder_name
 from raftplug.storage.archive.reader import ArchivedEntry, ArchiveError, ArchiveReader
 from raftplug.storage.interface import StoredSnapshot
@@ -61,7 +61,7 @@ class Span:
         self._archive = archive
         self.cluster = cluster
         self._seals_path = seals_path
-        self._verdicts: dict[int, bytes] = {}
+        self._verdicts: dict[int, tuple[bytes, str]] = {}
         self._changed = 0  # The last entry up to the target that needs a seal.
         self._sealed = 0
 
@@ -97,9 +97,9 @@ class Span:
         with open(self._seals_path, "rb") as file:
             yield from msgpack.Unpacker(file, use_list=False)
 
-    def skipped(self) -> set[int]:
-        """Return the entries that the group has agreed not to execute."""
-        return {index for index, verdict in self._verdicts.items() if verdict == SKIP}
+    def skipped(self) -> dict[int, str]:
+        """Return the entries that the group has agreed not to execute, each with its cause (see `cause_in`)."""
+        return {index: cause for index, (verdict, cause) in self._verdicts.items() if verdict == SKIP}
 
     def survey(self, before: Point | None, progress: Progress) -> None:
         """Read the archive up to the point `before`, and further until a seal covers the entries before that point.
@@ -178,7 +178,7 @@ class Span:
         if entry.kind == NOOP and (decision := decision_in(entry.payload)):
             verdict, index = decision
             if index < entry.index:
-                self._verdicts.setdefault(index, verdict)  # Only the first decision counts.
+                self._verdicts.setdefault(index, (verdict, cause_in(entry.payload)))  # Only the first decision counts.
         elif entry.kind == SEAL:
             try:
                 seal = Seal.decode(entry.payload)

@@ -14,17 +14,19 @@ from enum import IntEnum
 from struct import Struct
 from typing import Any, Final, NamedTuple
 
-from raftplug._base.constants import FIRST_CHANGING_ACT, SEAL
+from raftplug._base.constants import FIRST_CHANGING_ACT, SEAL, SEAL_HEAD, SEALING_ACT
 from raftplug._machine.fingerprint import Code
 from raftplug.errors import MalformedMessage
 
-_ENTRY: Final = Struct("<Bqqqq?8s")  # The act, the `Sums`, `is_unordered` and the code's id; its label follows.
+_ENTRY: Final = Struct(
+    f"{SEAL_HEAD.format}?8s"
+)  # The act, the `Sums`, `is_unordered` and the code's id, before its label.
 
 
 class Act(IntEnum):
     """What a SEAL entry does.  COMPARE and WAIVE entries must themselves be sealed, like transitions."""
 
-    SEAL = 0
+    SEAL = SEALING_ACT
     """Records the outcome checksums up to `Sums.index`, as computed by the code that the entry names."""
     GRANT = 1
     """Lets the named code, and no other, execute later entries and expose their outcomes before they are sealed."""
@@ -77,6 +79,10 @@ class Seal(NamedTuple):
         """Return the payload."""
         id, label = self.code.plain()
         return _ENTRY.pack(self.act, *self.sums, self.is_unordered, id) + label.encode()
+
+    def signature(self) -> bytes:
+        """Return the part of the payload that follows the checksums."""
+        return self.encode()[SEAL_HEAD.size :]
 
     @classmethod
     def decode(cls, payload: bytes) -> Seal:

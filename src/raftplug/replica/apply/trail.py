@@ -143,13 +143,18 @@ class Trail:
         return index, results, orders, self.digests.get(index, -1)
 
     @cython.ccall
+    def sums(self) -> Any:
+        """Return what a seal of the current state contains: see `sums_at`."""
+        return self._as_sums(self.changed, self._results_sum, self._orders_sum)
+
+    @cython.ccall
     def claim(self) -> bytes:
         """Pack a summary of the current state for the outcome record, the file in which a node stores its checksums.
 
         The summary has the checksums that a seal of this state would contain.  It also has `proof`, the index up to
         which the log is committed and contains the SEAL entries that justify this state.
         """
-        index, results, orders, digest = self._as_sums(self.changed, self._results_sum, self._orders_sum)
+        index, results, orders, digest = self.sums()
         return CLAIM.pack(index, results, orders, digest, self.proof)
 
     def sums_at(self, index: int) -> Any:
@@ -178,6 +183,11 @@ class Trail:
         self.changed = max(index, self.changed)
         self._results_seed = max(0, results)
         self._orders_seed = max(0, orders)
+        if index == self.changed:  # The usual case.
+            self.digests.clear()
+            self._results_sum = self._results_seed
+            self._orders_sum = self._orders_seed
+            return
         self.digests = {at: digest for at, digest in self.digests.items() if at > index}
         self._results_sum, self._orders_sum = self._running_sums(self.changed)
 

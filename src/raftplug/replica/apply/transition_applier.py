@@ -237,8 +237,8 @@ class TransitionApplier:
         return self._outcome_of_value(request, value)
 
     @cython.cfunc
-    def skip(self, index: cython.longlong, kind: cython.longlong, payload: bytes) -> Outcome:
-        """Fail an entry without calling the state machine, because an operator has asked the group to skip it."""
+    def skip(self, index: cython.longlong, kind: cython.longlong, payload: bytes, cause: str) -> Outcome:
+        """Fail an entry that the group skips, without calling the state machine.  See `Applier.skip_cause`."""
         request = None
         self._checksums.set_skipped(index)
         if kind == SESSION_TRANSITION:
@@ -248,6 +248,8 @@ class TransitionApplier:
                 return self._sessions.reply(session, known)
             request = (session, sequence)
         text = f"entry {index} was not executed: an operator had it skipped"
+        if cause:
+            text = f"the call in entry {index} had no effect: it raised {cause}, so the group has skipped it"
         return self._outcome_of_failure(request, TransitionFailed("EntrySkipped", text))
 
     def _apply_one(self, transition: Any, client: int = 0) -> Any:

@@ -46,7 +46,7 @@ class Leadership:
         open_term: the last term in which this replica may accept proposals; NEVER allows all terms.  `Sealer` lowers it
             while this replica's code is not allowed to execute new entries.
         holds_ticks: whether ticks are suppressed, because this leader must not run timers.  Set by `Sealer`.
-        screen: an optional function that takes an encoded transition, and returns the reason why it must wait, or None.
+        screen: an optional function that takes a `Propose` request, and returns the reason why it must wait, or None.
             Set by `Sealer`.
         wall_us: the wall-clock time to log in this event loop iteration, in µs since 1970, as read by `knows_time`;
             None if the clock is in doubt.
