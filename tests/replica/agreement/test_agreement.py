@@ -156,7 +156,7 @@ def test_rollout_that_adds_a_counter_never_returns_the_same_counter_value_twice(
 
 @pytest.mark.slow_cases
 def test_strict_outcomes_answers_a_write_only_after_its_outcome_checksum_is_committed(core):
-    fleet = Fleet(core, settings=Settings(strict_outcomes=1))
+    fleet = Fleet(core, is_strict=True)
     assert fleet.add(1) == 1
     raft = fleet.raft(fleet.first)
     assert raft.log.kind_at(raft.commit) == SEAL and fleet.acts() == [Act.REVOKE, Act.SEAL]
@@ -228,7 +228,7 @@ def test_status_reports_code_needed_as_soon_as_all_members_have_diverged(core):
 
 
 def test_leader_shutdown_saves_its_state_even_if_its_outcome_checksums_are_not_yet_committed(core):
-    fleet = Fleet(core, settings=Settings(strict_outcomes=1))
+    fleet = Fleet(core, is_strict=True)
     fleet.propose(fleet.first, 5)
     fleet.until(lambda: fleet.has(Status.UNSEALED, fleet.first))
     fleet.cut.add(fleet.first)
@@ -305,7 +305,7 @@ def test_writes_continue_with_two_live_members_on_different_code_after_the_third
 
 
 def test_strict_outcomes_covers_a_backlog_of_500_writes_with_at_most_five_checksum_entries(core):
-    fleet = Fleet(core, settings=Settings(strict_outcomes=1, max_append_bytes=200))
+    fleet = Fleet(core, is_strict=True, settings=Settings(max_append_bytes=200))
     futures = [fleet.propose(fleet.first, 1) for _ in range(500)]
     assert [*map(fleet.result, futures)] == [*range(1, 501)]
     assert fleet.acts().count(Act.SEAL) <= 5
@@ -569,7 +569,7 @@ def test_corrupted_report_or_seal_decodes_to_valid_fields_or_raises_malformed_me
 
 @pytest.mark.slow
 def test_write_ends_as_outcome_unknown_if_the_leaders_state_is_replaced_before_its_result_is_agreed(core):
-    fleet = Fleet(core, settings=Settings(strict_outcomes=1, snapshot_entries=5, keep_entries=0))
+    fleet = Fleet(core, is_strict=True, settings=Settings(snapshot_entries=5, keep_entries=0))
     assert fleet.add(1) == 1
     held = fleet.propose(fleet.first, 10, 60_000)
     apply = fleet.machines[fleet.first].shows

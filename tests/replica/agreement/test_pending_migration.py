@@ -11,6 +11,7 @@ import pytest
 
 import raftplug
 from raftplug import Replicated, Settings, logged, replicated
+from raftplug._base.protocol import SUPPORTED
 from raftplug._machine.adapters import driven
 from raftplug.errors import MachineFailed, OutcomeUnknown, QueryFailed, TransitionFailed, Unavailable
 from raftplug.replica.agreement import early_save
@@ -457,7 +458,7 @@ def test_upgrade_from_0_7_0_keeps_a_group_serving_despite_its_failed_migration(t
         wallets.roll_out(Cents, *IDS)
         wallets.sleep(1)
         assert (wallets.euros(), wallets.version()) == (103, 2)
-        assert wallets.nodes["n1"]._runtime.loop.drivers["a"].sessions.protocol.version == 8
+        assert wallets.nodes["n1"]._runtime.loop.drivers["a"].sessions.protocol.version == SUPPORTED
 
 
 def test_group_that_release_0_8_0_let_serve_without_migrating_keeps_serving_after_a_code_change(tmp_path):

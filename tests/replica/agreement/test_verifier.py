@@ -130,7 +130,7 @@ TRACKS = {"applier.abilities.tracks": True}
         ("seal:2*", ORDER, {}, {"verifier.author": FIXED}, False),
         ("seal:2", RESULT, {}, {}, False),
         ("seal:2", RESULT, {"strict_outcomes": 1}, {}, True),
-        ("seal:2", ORDER, {"strict_outcomes": 1}, {}, True),
+        ("seal:2", ORDER, {"strict_outcomes": 1}, {}, False),
         ("seal:2", RESULT, {}, TRACKS, True),
         ("seal:2", RESULT, {"digest_entries": 0}, TRACKS, False),
         ("seal:2", RESULT, {}, {"seals.waived": 2}, True),

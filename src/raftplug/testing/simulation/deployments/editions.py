@@ -10,8 +10,11 @@ modules import this one, and use its private functions and classes by name.
 
 from __future__ import annotations
 
+import errno
 import sys
+from collections.abc import Callable
 from contextlib import ExitStack
+from dataclasses import dataclass
 from enum import Enum, auto
 from importlib.util import module_from_spec, spec_from_file_location
 from pathlib import Path
@@ -29,7 +32,9 @@ EDITS: Final = ("edition-a", "edition-b", "edition-c")
 UPGRADE: Final = "edition-v2"
 FAILING_UPGRADE: Final = "edition-failing-v2"
 POISON: Final = "poison"
-"""The kind of write at which every replica fails."""
+"""The kind of write at which every replica stops."""
+DEEP: Final = "deep"
+"""The kind of write that changes the state, and then exhausts the stack unless the host has enough of it."""
 Rows = list[list[Any]]
 """For each write: its token, its outcome as text, and the chain."""
 
@@ -48,6 +53,30 @@ class Kind(Enum):
         return self in (Kind.REPLICATED, Kind.KEYED)
 
 
+@dataclass
+class Surroundings:
+    """The properties of a host that affect outcomes, but not the code's fingerprint.
+
+    Attributes:
+        shift: is added to the edition's behavior number.
+        has_large_stack: whether half of the DEEP writes succeed.
+    """
+
+    shift: int = 0
+    has_large_stack: bool = False
+
+    def run(self, job: Callable[[], None]) -> None:
+        """Run a state machine's job in these surroundings."""
+        _surroundings.append(self)
+        try:
+            job()
+        finally:
+            _surroundings.pop()
+
+
+_surroundings: Final = [Surroundings()]  # The last are those of the running job.
+
+
 def _head(rows: Rows) -> list[int]:
     """Return the number of rows and the last hash of the chain, which together identify the whole history."""
     if not rows:
@@ -64,11 +93,14 @@ def _execute(rows: Rows, behavior: int, token: int, call: str, shows: str) -> An
         behavior: the running edition's behavior number.
         token: identifies the write.
         call: the kind of write.  "amount" and "order" have outcomes that depend on the behavior; "refusal" fails under
-            one behavior only; POISON always stops the replica.  Any other kind is the same in all editions.
+            one behavior only; POISON always stops the replica, and DEEP fails halfway.  Any other kind is the same in
+            all editions.
         shows: what the result reveals: "nothing", the "outcome", or also the "head".
     """
     if call == POISON:
-        raise MemoryError(POISON)
+        raise OSError(errno.EIO, POISON)
+    host = _surroundings[-1]
+    behavior = (behavior + host.shift) % len(EDITS)
     if call == "refusal" and token % len(EDITS) == behavior:
         raise ValueError("refused")
     outcome = [1, 2, 3]
@@ -78,6 +110,8 @@ def _execute(rows: Rows, behavior: int, token: int, call: str, shows: str) -> An
         outcome = outcome[behavior:] + outcome[:behavior]
     _, chain = _head(rows)
     rows.append([token, str(outcome), crc32(f"{token} {outcome}".encode(), chain)])
+    if call == DEEP and not (host.has_large_stack and token % 2):
+        raise RecursionError(DEEP)
     shown_outcome = None if shows == "nothing" else outcome
     shown_head = _head(rows) if shows == "head" else None
     return [shown_outcome, shown_head]
