@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftplug import Replicated, replicated
+from raftplug import Replicated, replicated, unchecked
 from raftplug._base.constants import SEAL
 from raftplug.errors import Diverged
 from raftplug.replica.agreement.entries import Act
@@ -28,13 +28,25 @@ class WithParts(Bank):
         return super().apply_transition(amount)
 
 
+DEVIATIONS = []
+
+
+@unchecked
+def step():
+    return 1 + (DEVIATIONS.pop() if DEVIATIONS else 0)
+
+
 class Counted(Replicated):
     value: int = 0
 
     @replicated
     def add(self):
-        self.value += 1
+        self.value += step()
         return self.value
+
+
+def value_on(world, id):
+    return world.driver(id).applier.machine.subject.value
 
 
 def is_sealed(fleet):
@@ -118,7 +130,7 @@ def test_steady_writes_run_no_housekeeping_on_any_replica(core, monkeypatch):
     assert world.count(leader, SEAL) - seals == 50
     assert len(turns) < 15
     world.run(50)
-    assert [world.result(world.read(id)) for id in IDS] == [52] * 3
+    assert [value_on(world, id) for id in IDS] == [52] * 3
 
 
 def test_follower_that_matches_several_seals_at_once_notices_a_difference_in_any_of_them(core):
@@ -130,9 +142,9 @@ def test_follower_that_matches_several_seals_at_once_notices_a_difference_in_any
     world.cut.add(follower)
     for _ in range(5):
         world.result(world.propose(leader, ["add"]))
-    machine = world.driver(follower).applier.machine
-    dict.__setitem__(machine.state.attributes, "value", 100)
+    world.run(50)
+    DEVIATIONS.append(1)  # Only the first of the five calls differs, and only on that follower.
     world.cut.clear()
     world.run(1_000)
     assert world.driver(follower).agreement.verifier.distrust_until
-    assert world.result(world.read(follower)) == 6
+    assert value_on(world, follower) == 6
