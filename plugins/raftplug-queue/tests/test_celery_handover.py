@@ -15,8 +15,6 @@ from raftplug_queue import calls
 from raftplug_queue.celery.handover import Handover
 from test_celery_broker import connect
 
-from support.waiting import wait_until
-
 pytestmark = pytest.mark.process
 
 
@@ -61,7 +59,6 @@ class Worker:
 @pytest.fixture
 def worker(cluster, jobs):
     with connect(cluster, timeout=60) as connection, connection.SimpleQueue(jobs.tube) as queue:
-        wait_until(lambda: queue.channel._broker.has_version(2), "the request `start`")
         yield Worker(queue)
 
 

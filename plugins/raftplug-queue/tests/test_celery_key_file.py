@@ -28,7 +28,7 @@ def test_broker_connects_with_each_supported_key_file_format(tmp_path, text):
         contextlib.closing(broker_with(tmp_path / "key", text)) as broker,
     ):
         broker.connect(60)
-        assert broker.version
+        assert broker.has_connected
 
 
 def test_key_file_with_comma_separated_revocations_is_rejected(tmp_path):

@@ -23,7 +23,6 @@ pytestmark = pytest.mark.process
 def connection(cluster):
     with Connection(cluster.url, transport=queue_tasks.TRANSPORT, transport_options={"timeout": 60}) as connection:
         connection.connect()
-        wait_until(lambda: broker_of(connection.transport.options.place).has_version(4), "the newest version")
         yield connection
 
 
@@ -66,7 +65,7 @@ def test_outbox_write_is_stored_once_if_its_session_expires_in_flight(broker, jo
 
 
 def test_invalid_outbox_write_does_not_fail_the_rest_of_its_batch(broker, jobs, monkeypatch):
-    outbox = Outbox(broker.client, lambda: True)
+    outbox = Outbox(broker.client)
     held = hold_next_write(monkeypatch, broker.client)
     outbox.submit(put(jobs.tube), False)
     _, answer = held.get(timeout=60)

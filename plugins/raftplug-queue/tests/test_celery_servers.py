@@ -12,8 +12,10 @@ from celery import Celery
 from kombu import Connection
 from kombu.exceptions import OperationalError
 from raftplug_queue.celery.broker import broker_of
+from raftplug_queue.celery.options import parse
 from raftplug_queue.celery.servers import WithObjects
 
+from raftplug.errors import InvalidArgument
 from raftplug.transport.redis.routes import route
 from raftplug.transport.servers import transport_url
 from support import shapes
@@ -81,16 +83,22 @@ def test_tls_and_login_settings_connect_as_they_do_with_the_redis_broker(secure)
         compare_brokers(f"redis://{place}", broker_use_ssl=tls)
 
 
+@pytest.mark.parametrize("value", [False, True])
+def test_transport_option_fail_fast_is_refused_instead_of_ignored(value):
+    with pytest.raises(InvalidArgument, match="'fail_fast': remove it"):
+        parse(["raftplug+memory://a"], {"fail_fast": value})
+
+
 def test_a_credential_provider_is_loaded_by_its_name(secure):
     url = f"raftplug+rediss://:old@127.0.0.1:{secure.primary.port}/2?ssl_cert_reqs=CERT_NONE"
     assert login_of(Connection(f"{url}&credential_provider={__name__}.Provider").transport.options) == ("app", 2)
 
 
-@pytest.mark.parametrize("user", ["guest", None])
-def test_leftover_broker_user_and_password_do_not_prevent_the_default_login(secure, user):
-    url = f"raftplug+rediss://127.0.0.1:{secure.primary.port}/2?ssl_cert_reqs=CERT_NONE"
-    made = app(broker_url=url, broker_user=user, broker_password="guest")
-    assert login_of(made.connection_for_write().transport.options) == ("default", 2)
+def test_broker_user_and_password_log_in_as_they_do_with_the_redis_broker(secure):
+    place = f"127.0.0.1:{secure.primary.port}/2?ssl_cert_reqs=CERT_NONE"
+    compare_brokers(f"rediss://{place}", broker_user="app", broker_password=PASSWORD)
+    compare_brokers(f"rediss://:{PASSWORD}@{place}", broker_user="app")
+    compare_brokers(f"rediss://app@{place}", broker_user="guest", broker_password=PASSWORD)
 
 
 @pytest.mark.parametrize("login", [{"redis_password": PASSWORD}, {"redis_backend_credential_provider": Provider()}])

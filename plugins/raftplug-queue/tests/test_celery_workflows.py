@@ -163,8 +163,8 @@ def test_workflow_runs_once_per_submission_and_not_again_on_redelivery(jobs, wor
     assert labels(tmp_path).count("once") == 1
 
 
-def test_publish_with_fail_fast_off_waits_out_a_redis_restart(cluster, jobs, make):
-    app = make(broker_transport_options={"fail_fast": False, "socket_timeout": 60})
+def test_publish_with_a_long_timeout_waits_out_a_redis_restart(cluster, jobs, make):
+    app = make(broker_transport_options={"timeout": 60})
     app.send_task("note")
     cluster.server.kill()
     (restart := threading.Timer(2, cluster.server.start)).start()

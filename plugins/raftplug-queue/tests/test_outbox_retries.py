@@ -27,7 +27,6 @@ PUT = {"op": "put", "tube": "a", "body": b""}
 @pytest.fixture
 def virtual():
     with VirtualCluster("queue") as cluster:
-        cluster.wait_until(lambda: cluster.client.read({"op": "version"}) >= 4)
         yield cluster
 
 
@@ -51,7 +50,7 @@ def fail_next(monkeypatch, client, *errors):
 
 
 def new_outbox(cluster):
-    return Outbox(cluster.client, lambda: True)
+    return Outbox(cluster.client)
 
 
 @pytest.mark.parametrize("insists", [False, True])
@@ -98,8 +97,7 @@ def broker(virtual):
     _brokers.pop((os.getpid(), broker.place)).close()
 
 
-def test_broker_write_is_stored_once_after_a_lost_response_from_version_4(broker, monkeypatch):
-    assert broker.has_version(4)
+def test_broker_write_is_stored_once_after_a_lost_response(broker, monkeypatch):
     fail_next(monkeypatch, broker.client, OutcomeUnknown("lost"))
     assert broker.outbox.submit(PUT, False).result(60) == 1
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import secrets
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -9,7 +10,7 @@ from datetime import timedelta
 from typing import Any, Final, TypeVar
 
 from raftplug import Client, Future, reading, was_executed
-from raftplug.errors import ClusterError, InvalidArgument, QueryFailed, QuotaExceeded, TransitionFailed
+from raftplug.errors import ClusterError, InvalidArgument, QueryFailed, QuotaExceeded, TransitionFailed, Unavailable
 from raftplug.facade import Steps
 from raftplug.kit.batching import RETRY
 from raftplug.kit.closing import finish_before_close
@@ -26,6 +27,12 @@ PAUSE_S: Final = 0.2
 """The delay before retrying a request that the cluster did not answer."""
 WAIT_S: Final = 30.0
 """The timeout of one long-polling query, after which the query is sent again."""
+NOT_UPGRADED: Final = (
+    "the group still runs an earlier version of the queue, which rises once all its members run the current release: "
+    "start or upgrade the members that `raftplug status` names, or remove them"
+)
+# How the queue refuses an operation or a field that belongs to a later version than the group runs.
+_TOO_NEW: Final = re.compile(r'\w+: unknown field |a dict like \{"op": …\} is wanted, with one of put, reserve, ')
 _REFUSALS: Final = {each.__name__: each for each in (Draining, LeaseExpired, QuotaExceeded)}
 
 
@@ -66,6 +73,8 @@ def batch(requests: list[Request]) -> Request:
 
 def refusal(kind: str, message: str) -> Exception:
     """Return the exception for a request that the state machine refused.  `kind` is the name of the error class."""
+    if kind == ValueError.__name__ and _TOO_NEW.match(message):
+        return Unavailable(NOT_UPGRADED)
     return _REFUSALS.get(kind, InvalidArgument)(message)
 
 

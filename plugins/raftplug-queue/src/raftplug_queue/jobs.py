@@ -8,12 +8,11 @@ from contextlib import suppress
 from typing import Any, Final, Literal
 
 from raftplug import Client
-from raftplug.errors import ClusterError, InvalidArgument, QueryFailed, RaftplugError
+from raftplug.errors import ClusterError, InvalidArgument, RaftplugError
 from raftplug.facade import Steps, coroutine, sync
 from raftplug.kit.guards import guarded
 from raftplug.kit.keepalive import clock
 from raftplug.outcomes import may_take_effect, unconfirmed
-from raftplug_queue._compat import lacks_lazy
 from raftplug_queue.calls import PAUSE_S, WAIT_S, Request, Seconds, answered, cancel, insist, microseconds, proposed
 from raftplug_queue.errors import LeaseExpired, NoJob
 from raftplug_queue.job import AsyncJob, Grant, Job
@@ -121,10 +120,10 @@ class _Jobs:
         This makes polling an empty tube cheap: a `reserve` needs a commit, and a read does not.  If the previous
         `reserve` got a job, return False without reading.  `limit` is the read's timeout.
         """
-        # The query fails if the leader runs release 0.2.0, which lacks it.  `reserve` will report any other error.
-        with suppress(QueryFailed):
-            return self._was_empty and not (yield self._client.read_async({"op": "is_ready", "tubes": tubes}, limit))
-        return False
+        if not self._was_empty:
+            return False
+        query = self._client.read_async({"op": "is_ready", "tubes": tubes}, limit)
+        return not (yield from answered(self._client, query))
 
     def _try(self, lease: Lease, tubes: list[str], until: float, limit: float) -> Steps[Job | AsyncJob | None]:
         """Send one `reserve` request, and return the job, or None if the caller must try again.
@@ -136,16 +135,10 @@ class _Jobs:
         holder, waits = {"lease": lease.id, "ticket": ticket}, since < until
         # This process may die while it waits, and then be assigned a job that it never runs.  With `lazy`, the queue
         # counts a reservation towards the job's attempt limit only once we confirm it with a `start` request.
-        lazy = {"lazy": True} if waits and since >= lease.is_old_until else {}
+        lazy = {"lazy": True} if waits else {}
         try:
-            try:
-                request = {"op": "reserve", **holder, "tubes": tubes, "wait": waits, **lazy}
-                jobs = yield from proposed(client, request, limit)
-            except InvalidArgument as error:
-                if not (lazy and lacks_lazy(error)):
-                    raise
-                lease.is_old_until = since + WAIT_S
-                return None
+            request = {"op": "reserve", **holder, "tubes": tubes, "wait": waits, **lazy}
+            jobs = yield from proposed(client, request, limit)
             self._was_empty, query = jobs == [], {"op": "granted", **holder, **lazy}
             if jobs == [] and waits:
                 while (left := until - clock(self._client)) > 0:
@@ -208,10 +201,7 @@ class _Jobs:
 
         The kinds are "jobs", "temporary" (messages in temporary queues), "results" and "bindings".
         """
-        try:
-            rows = yield self._client.read_async({"op": "usage"}, self._timeout)
-        except QueryFailed:  # The leader runs release 0.2.0, which lacks this query.
-            return {}
+        rows = yield from self._read("usage")
         return {kind: (count, size) for kind, count, size in rows}
 
     def _delete(self, id: int) -> Steps[bool]:

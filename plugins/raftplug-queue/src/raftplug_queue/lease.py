@@ -22,14 +22,13 @@ class Lease(Hold):
         tickets: yields the tickets, which are the numbers that identify this lease's `reserve` requests.
         touches: periodically restarts the time to run of reserved jobs.  The id of each `Hold` in it is a ticket.
         is_refused: whether a request was refused because the lease had expired.
-        is_old_until: the `clock` time until which the group is assumed to run version 1 of the state machine.
     """
 
     def __init__(self, client: Client, ttl: float) -> None:
         super().__init__(new_lease_id(), ttl)
         self.tickets = itertools.count(1)
         self.touches = Keepalive(client, self._touch)
-        self.is_refused, self.is_old_until = False, 0.0
+        self.is_refused = False
 
     def has_ended(self) -> bool:
         """Return whether the lease is known to have expired, or was inherited from a parent process by a fork."""

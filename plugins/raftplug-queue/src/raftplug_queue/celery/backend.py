@@ -103,7 +103,8 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]  # Celery ships no ty
     @property
     def _broker(self) -> Broker:
         broker = broker_of(self._options.place)
-        broker.require_results()
+        if not broker.has_connected:
+            broker.connect()
         return broker
 
     @property
@@ -271,13 +272,13 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]  # Celery ships no ty
         """Choose the key under which a chord's state is stored.
 
         An application may send the same chord, with the same group id, more than once.  The first run gets Celery's
-        standard key, which workers of every release use.  Each later run gets a new key, so that the runs' results do
-        not mix.  Workers find the new key in the options of the callback, `body`.
+        standard key.  Each later run gets a new key, so that the runs' results do not mix.  Workers find the new key in
+        the options of the callback, `body`.
         """
         key, token = _name(self.get_key_for_chord(group_id)), sendings.token_of(group_id)
         body.options.pop(_AGAIN, None)
         _here.keys.pop(group_id, None)
-        if self._broker.has_version(3) and not self._write("open", key, sending=token):
+        if not self._write("open", key, sending=token):
             _here.keys[group_id] = _name(f"{key} {token}")
             body.options[_AGAIN] = [group_id, _here.keys[group_id]]
 

@@ -27,13 +27,11 @@ from raftplug.errors import (
     InvalidArgument,
     OutcomeUnknown,
     PermissionDenied,
-    QueryFailed,
     RaftplugError,
     Unavailable,
 )
 from raftplug.facade import sync
 from raftplug.kit.closing import at_exit, cancel_at_exit
-from raftplug.kit.groups import require_machine
 from raftplug.outcomes import set_executed, unconfirmed
 from raftplug.problems import Problem
 from raftplug_queue import calls
@@ -50,13 +48,12 @@ from raftplug_queue.machine.room import WORK
 
 _logger = logging.getLogger("raftplug.queue")
 _PROBE_TIMEOUT_S: Final = 0.5  # The duration of one attempt while the queue is known to be down.
-_VERSION_S: Final = 1.0
-_UPGRADE_S: Final = 60.0  # While the group runs an older version, a writing process checks this often for an upgrade.
+_MIN_VERSION: Final = 4  # The state machine version that has all the requests of this transport.
 _EXIT_S: Final = 2.0
 _SILENT: Final = "group {!r} does not answer: check that most of its nodes run, and the group, prefix and database"
 _REPLACED: Final = "the cluster of group {!r} was replaced, as by a restore: tasks and results may have been lost"
 _TAG: Final = re.compile(r"(\d+)\.(\d+)\.(\d+)")
-_answered, _lease_of, _require_machine = sync(calls.answered), sync(lease_of), sync(require_machine)
+_answered, _lease_of = sync(calls.answered), sync(lease_of)
 
 
 def _moving(method: Callable[[Broker, Request], Any]) -> Callable[[Broker, Request], Any]:
@@ -100,7 +97,7 @@ class Broker:
     """A client of the queue's group, with one lease.  It lasts until the process exits or its cluster is replaced.
 
     Attributes:
-        version: the version of the state machine that the group runs; 0 until `connect`.
+        has_connected: whether `connect` has succeeded.
         token: a random string that distinguishes this process from others.
         unconfirmed: the futures of messages that `delay` has not waited for, oldest first.
         refusal: the first error among those messages, kept until `confirm` raises it.
@@ -110,7 +107,8 @@ class Broker:
     @stalls.waiting
     def __init__(self, place: Place) -> None:
         self.place, self.timeout = place, place.timeout
-        self.version, self.token = 0, secrets.token_hex(4)
+        self.has_connected = False
+        self.token = secrets.token_hex(4)
         self.feeds: WeakSet[Feed] = WeakSet()
         self.unconfirmed: deque[Future] = deque()
         self.refusal: BaseException | None = None
@@ -120,8 +118,7 @@ class Broker:
         url = servers[0] if len(servers) == 1 else servers
         self._new_client = partial(Client, url, place.group, prefix=place.prefix, key=key, settings=Settings.load())
         self.client = self._new_client()
-        self.outbox = Outbox(self.client, self._has_receipts)
-        self._version_asked = time.monotonic()
+        self.outbox = Outbox(self.client)
         self._lease: Lease | None = None
         self._renewal: Renewal | None = None
         self._bound: dict[str, bool] = {}
@@ -133,71 +130,30 @@ class Broker:
         self._pid = os.getpid()
         at_exit(self.close)
 
-    # -- versions --------------------------------------------------------------------------------------------------
-
-    def connect(self, timeout: float | None = None) -> None:
-        """Check that the group answers, and store the version of its state machine in `self.version`."""
-        if self.version and worker.is_worker():
-            return
-        try:
-            version = self._call(partial(self.client.read_async, {"op": "version"}), timeout, plain=True)
-        except QueryFailed:
-            _require_machine(self.client, "queue")
-            version = 1
-        if version == 1 and not self.version:
-            self._follow_version()
-        self.version = max(self.version, version)
-
-    def _follow_version(self) -> None:
-        def answered(answer: Future) -> None:
-            self._note_version(answer)
-            if self.version < 2:
-                self._follow_version()
-
-        calls.later(self.client, _VERSION_S, lambda: self.client.read_async({"op": "version"}).when_done(answered))
-
-    def _note_version(self, answer: Future) -> None:
-        if not answer.exception():
-            self.version = max(self.version, answer.result())
-
-    def _has_receipts(self) -> bool:
-        """Return whether the group is known to deduplicate a batch that is sent again.  Does not block."""
-        if self.version < 4 and time.monotonic() > self._version_asked + _UPGRADE_S:
-            self._version_asked = time.monotonic()
-            # An error means that the client is closed.  The write that the caller is about to send will report that.
-            with suppress(RaftplugError):
-                self.client.read_async({"op": "version"}).when_done(self._note_version)
-        return self.version >= 4
-
-    def has_version(self, version: int) -> bool:
-        """Return whether the group runs at least this state machine version, asking it again if necessary."""
-        if self.version < version:
-            self.version = max(self.read({"op": "version"}), self.version)
-        return self.version >= version
-
     @stalls.waiting
-    def require_results(self) -> None:
-        """Wait until the group runs a state machine version that can store results.
+    def connect(self, timeout: float | None = None) -> None:
+        """Check that the group answers, and wait until it runs a state machine version that this transport can use.
 
-        A new group reaches that version once all its nodes have started.
+        A group that an earlier release has stored reaches that version once all its members are upgraded.  Until then
+        it could neither run a task at most once nor recognize a repeated write.  A running task waits indefinitely.
+        Other callers get Unavailable after `timeout`.
         """
-        until = time.monotonic() + self.timeout
-        while self.version < 2:
-            if not self.version:
-                self.connect()
-            elif time.monotonic() < until or worker.running():
-                # Look up `time.sleep` at each call: gevent may have patched it since the import.
-                time.sleep(calls.PAUSE_S)
-            else:
-                raise Unavailable("the result backend needs raftplug 0.3.0 or later, started on all nodes of the group")
+        if self.has_connected and worker.is_worker():
+            return
+        until = time.monotonic() + (timeout or self.timeout)
+        while self._call(partial(self.client.read_async, {"op": "version"}), timeout) < _MIN_VERSION:
+            if time.monotonic() >= until and not worker.running():
+                raise Unavailable(calls.NOT_UPGRADED)
+            self.pause()
+        self.has_connected = True
 
     def room(self) -> Request:
         """Return the extra request field that marks a write as a Celery worker's, or {} outside a worker.
 
         The queue accepts such a write even while it refuses new jobs (drains), and lets it exceed the size quota, so
-        that running tasks can finish.  Version 1 of the state machine lacks the field, so the result is {} there too.
+        that running tasks can finish.
         """
-        return {"room": WORK} if self.version > 1 and worker.is_worker() else {}
+        return {"room": WORK} if worker.is_worker() else {}
 
     # -- requests --------------------------------------------------------------------------------------------------
 
@@ -210,7 +166,7 @@ class Broker:
     def _wait(self, future: Future, timeout: float, is_brief: bool = True) -> str:
         """Wait for a future.  Return "" if it is done, and otherwise a description of why it is not.
 
-        With `is_brief` and the `fail_fast` option, give up before the timeout if the queue is known to be down.
+        With `is_brief`, give up before the timeout if the queue is known to be down.
         """
         until = time.monotonic() + timeout
         while True:
@@ -221,25 +177,22 @@ class Broker:
             problems = self.client.transport_problems()
             if time.monotonic() >= until:
                 self._silent_until = time.monotonic() + self.timeout
-            elif not (is_brief and self.place.fails_fast) or (
+            elif not is_brief or (
                 time.monotonic() >= self._silent_until and (self.place.is_patient or not any(map(_is_outage, problems)))
             ):
                 continue
             return "; ".join(problems) or _SILENT.format(self.place.group)
 
     @stalls.waiting
-    def _call(self, send: Callable[[float], Future], timeout: float | None = None, plain: bool = False) -> Any:
-        """Send an idempotent request with `send`, and return its result.  A running task retries through any outage.
-
-        With `plain`, the state machine's errors are not translated into this package's exceptions.
-        """
+    def _call(self, send: Callable[[float], Future], timeout: float | None = None) -> Any:
+        """Send an idempotent request with `send`, and return its result.  A running task retries through any outage."""
         timeout = timeout or self.timeout
         while True:
             future, insists = send(timeout), worker.running() is not None
             try:
                 if not insists and (cause := self._wait(future, timeout + _PROBE_TIMEOUT_S)):
                     raise Unavailable(cause)
-                return future.result() if plain else _answered(self.client, future)
+                return _answered(self.client, future)
             except PermissionDenied as error:
                 self._mind_unanswered(error)
                 raise
@@ -333,7 +286,7 @@ class Broker:
         """
         request = worker.running()
         tag = _TAG.fullmatch(str((getattr(request, "properties", None) or {}).get("delivery_tag")))
-        if tag and self.version > 1:
+        if tag:
             lease, ticket, id = map(int, tag.groups())
             if self.propose({"op": "bury", "id": id, "lease": lease, "ticket": ticket, "hold_back": True}):
                 text = "task %s is buried as job %d, and `raftplug queue kick` runs it again: %s"
@@ -346,12 +299,12 @@ class Broker:
 
         The first call for an exchange queries the group, and starts a background query that keeps the answer current.
         """
-        if exchange not in self._bound and self.version > 1:
+        if exchange not in self._bound:
             self._bound[exchange] = True
             first = self.client.read_async({"op": "is_bound", "exchange": exchange}, _PROBE_TIMEOUT_S)
             self.client.sleep_async(0, then=lambda _: first.when_done(partial(self._follow_bound, exchange)))
             return bool(first.exception() or first.result())
-        return self._bound.get(exchange, True)
+        return self._bound[exchange]
 
     def _follow_bound(self, exchange: str, answer: Future) -> None:
         known = self._bound[exchange] = bool(answer.exception() or answer.result())

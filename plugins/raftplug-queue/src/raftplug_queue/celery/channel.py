@@ -97,7 +97,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu ships no types.
         feed = self.feed
         if feed is None or (feed.lease.has_ended() and not self._consuming):
             broker = self._broker
-            feed = self._feed = Feed(broker.client, broker.lease(), self._transport.bell().ring, lambda: broker.version)
+            feed = self._feed = Feed(broker.client, broker.lease(), self._transport.bell().ring)
             feed.prefetch, feed.is_ordered = self._prefetch, self._options.order != "round_robin"
             self._broker.feeds.add(feed)
         return feed
@@ -184,30 +184,26 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu ships no types.
         # particular worker, keep their tasks after the lease ends.
         if declared.is_temporary or (declared.auto_delete and (fields["kind"] == "fanout" or not exchange)):
             fields["lease"], more = broker.lease().id, {"limit": declared.limit}
-        elif declared.auto_delete and broker.version > 1:
+        elif declared.auto_delete:
             fields |= {"lease": broker.lease().id, "keeps_jobs": True}
-        consumers = 0
-        if broker.version > 1:
-            more["ttl"] = declared.ttl_us
-            is_same, ready, consumers = broker.read({"op": "declared", **fields})
-            if "lease" not in fields and (expiry := self._expiry(queue)):
-                more |= expiry
-            elif is_same:
-                return ready, consumers
+        more["ttl"] = declared.ttl_us
+        is_same, ready, consumers = broker.read({"op": "declared", **fields})
+        if "lease" not in fields and (expiry := self._expiry(queue)):
+            more |= expiry
+        elif is_same:
+            return ready, consumers
         return broker.propose({"op": "bind", **fields, **more}), consumers
 
     def _expiry(self, queue: str) -> dict[str, int]:
         """Return the `bind` fields that make a durable queue expire, or an empty dict if it should not."""
         declared = self._declared_as(queue)
         if declared.ttl_us:
-            fields = {"ttl": min(declared.ttl_us + declared.cached_us, MAX_U32 * SECOND)}
+            return {"ttl": min(declared.ttl_us + declared.cached_us, MAX_U32 * SECOND)}
         # Celery's `worker_direct` setting declares one such queue per worker name, and never deletes it.  Worker names
         # come and go, so let the queue expire once it is empty and unused.
-        elif queue.endswith(_DIRECT_SUFFIX):
-            fields = {"ttl": _DIRECT_EXPIRY_US, "if_empty": True}
-        else:
-            return {}
-        return fields if self._broker.has_version(4) else {}
+        if queue.endswith(_DIRECT_SUFFIX):
+            return {"ttl": _DIRECT_EXPIRY_US, "if_empty": True}
+        return {}
 
     def queue_unbind(self, queue: str, exchange: str = "", routing_key: str = "", *_: Any, **options: Any) -> None:
         self.declarations.bindings(queue).discard((exchange, routing_key))
@@ -330,7 +326,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu ships no types.
         attempt limit, and with `once`, which means that the task must never be delivered again.
         """
         _, ticket, id = map(int, message.delivery_tag.split("."))
-        feed, is_needed = self.feed, message.must_start or (once and self._broker.version > 1)
+        feed, is_needed = self.feed, message.must_start or once
         return Start(feed, ticket, id, once) if feed and is_needed else None
 
     def call_soon(self, call: Callable[[], None]) -> None:
@@ -373,7 +369,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu ships no types.
         feed = self._open_feed()
         self._flush()
         tubes = [self._tube(queue)]
-        if self._was_empty and self._broker.version > 1 and not self._broker.read({"op": "is_ready", "tubes": tubes}):
+        if self._was_empty and not self._broker.read({"op": "is_ready", "tubes": tubes}):
             return None
         while True:
             ticket = next(feed.lease.tickets)

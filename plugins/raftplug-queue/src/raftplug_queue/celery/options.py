@@ -20,7 +20,7 @@ from raftplug_queue.machine.requests import MAX_TTL_S, SECOND
 _logger = logging.getLogger("raftplug.queue")
 # Use `Client`'s own default object: only with that object does it warn that RAFTPLUG_PREFIX is ignored.
 _DEFAULT_PREFIX: Final = signature(Client).parameters["prefix"].default
-_OWN: Final = ("url", "group", "prefix", "key_file", "ttl", "timeout", "attempts", "confirm", "fail_fast")
+_OWN: Final = ("url", "group", "prefix", "key_file", "ttl", "timeout", "attempts", "confirm")
 _HONOURED: Final = {
     *("global_keyprefix", "queue_order_strategy", "socket_timeout", "master_name", "sentinel_kwargs"),
     *("max_retries", "interval_start", "interval_step", "interval_max", "connect_retries_timeout"),  # Handled by kombu.
@@ -42,7 +42,6 @@ class Place(NamedTuple):
     ttl_us: int
     timeout: float
     is_patient: bool
-    fails_fast: bool
 
     def __repr__(self) -> str:
         return f"<Place {self.group} at {', '.join(_without_secrets(str(url)) for url in self.urls)}>"
@@ -99,6 +98,10 @@ def parse(
         tls: the value of `broker_use_ssl` or `redis_backend_use_ssl`.
         login: `username`, `password` and `credential_provider`, from the settings outside the URL.
     """
+    if "fail_fast" in given:  # Other unknown options only cause a warning.
+        raise InvalidArgument(
+            "unknown transport option 'fail_fast': remove it, and set 'timeout' to the longest outage to wait for"
+        )
     ignored = sorted(given.keys() - _HONOURED - set(_OWN))
     for name in ignored:
         for near in get_close_matches(name, _OWN, 1, 0.8):
@@ -106,8 +109,6 @@ def parse(
     if ignored:
         warn_once("transport options", ", ".join(ignored))
     timeout = given.get("timeout", given.get("socket_timeout"))
-    if not isinstance(fails_fast := given.get("fail_fast", True), bool):
-        raise InvalidArgument(f"broker transport option fail_fast must be True or False, not {fails_fast!r}")
     named = given.get("url") or servers
     place = Place(
         translate(named, given, tls, login or {}),
@@ -118,7 +119,6 @@ def parse(
         calls.microseconds(10 if timeout is None else timeout, "broker transport option timeout", 0, MAX_TTL_S) / SECOND
         or 10,
         "timeout" in given,
-        fails_fast,
     )
     return Options(
         place,

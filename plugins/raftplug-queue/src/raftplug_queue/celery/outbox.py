@@ -6,7 +6,6 @@ session, the batch is sent again unchanged, and the queue deduplicates it by its
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Final, NamedTuple
@@ -19,7 +18,6 @@ from raftplug_queue import calls
 from raftplug_queue.calls import Request
 from raftplug_queue.machine.requests import MAX_BATCH
 
-_logger = logging.getLogger("raftplug.queue")
 _REQUEST_BYTES: Final = 1000  # An upper bound on a request's size without its body.
 
 
@@ -40,15 +38,10 @@ class Outbox:
     """Sends writes in order, with one batch in flight at a time.  Thread-safe.
 
     A write that was submitted with `insists` is retried whenever the cluster refuses it.
-
-    Args:
-        client: sends the batches.
-        has_receipts: returns whether the group deduplicates a batch that is sent again.
     """
 
-    def __init__(self, client: Client, has_receipts: Callable[[], bool]) -> None:
+    def __init__(self, client: Client) -> None:
         self._client = client
-        self._has_receipts = has_receipts
         self._sender = calls.new_lease_id()
         self._number = 0
         self._to_send_alone = 0  # How many of the next writes are sent one per batch, to isolate an invalid one.
@@ -77,10 +70,9 @@ class Outbox:
             self._to_send_alone -= 1
             self._writes.put_back(writes[1:])
             writes = writes[:1]
-        request = calls.batch([each.request for each in writes])
-        if self._has_receipts():
-            self._number += 1
-            request |= {"op": "send", "sender": self._sender, "number": self._number}
+        self._number += 1
+        requests = [each.request for each in writes]
+        request = {"op": "send", "requests": requests, "sender": self._sender, "number": self._number}
         self._propose(_Batch(writes, request))
 
     def _propose(self, batch: _Batch) -> None:
@@ -151,8 +143,6 @@ class Outbox:
             self._settle(batch.writes, [error] * len(batch.writes))
             self._paused(pause)
             return
-        if "sender" not in batch.request:
-            _logger.warning("%d writes may be stored twice; upgrade all nodes: %s", len(batch.writes), error)
         self._propose(batch._replace(is_in_doubt=True))
 
     def _paused(self, pause: Future) -> None:

@@ -179,7 +179,7 @@ def publish(
         if "hostname" not in headers or broker.may_be_bound(request["exchange"]):
             broker.cast(request | {"body": _joined(envelope, body)})
         return
-    room = {"room": CONTROL} if is_control and broker.version > 1 else broker.room()
+    room = {"room": CONTROL} if is_control else broker.room()
     if is_control and exchange.startswith("reply."):
         body = _masked(body, options.secrets())
     here = _here()
@@ -247,7 +247,7 @@ def _body_of(broker: Broker, envelope: dict[str, Any], body: bytes, room: Reques
     properties = envelope["properties"]
     if PARTS not in properties:
         whole = _joined(envelope, body)
-        if broker.version < 2 or parts.fits(broker, len(whole)):
+        if parts.fits(broker, len(whole)):
             return {"body": whole}
     key = properties.setdefault(PARTS, f"parts {uuid4()}")
     parts.stage(broker, key, body, room)

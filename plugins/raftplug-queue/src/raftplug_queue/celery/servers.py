@@ -23,7 +23,7 @@ from raftplug import reading, urls
 from raftplug.errors import InvalidArgument
 
 _TLS: Final = [name for name in inspect.signature(redis.SSLConnection).parameters if name.startswith("ssl_")]
-_MISPLACED: Final = re.compile(r"[?&](group|prefix|key_file|ttl|attempts|confirm|fail_fast)=")
+_MISPLACED: Final = re.compile(r"[?&](group|prefix|key_file|ttl|attempts|confirm)=")
 _SOCKET: Final = re.compile(r"^(redis\+)?socket://")
 _LOGIN: Final = re.compile(r"^([^:]+://)([^/?#]*)@")
 _ONLY_FOR_KOMBU: Final = ("heartbeat", "connect_timeout", "login_method", "insist")
@@ -174,10 +174,10 @@ def _completed(url: str, tls: dict[str, Any], login: Mapping[str, Any], for_sent
     if urls.scheme_of(url) in ("redis", "redis+sentinel") and not in_url.keys().isdisjoint(_TLS):
         added["ssl"] = "true"  # In kombu, any TLS option enables TLS.
     has_password = "password" in in_url or re.match(r"[^:]+://[^:/]*:[^/]+@", url)
-    # Take a user name only from the URL.  Earlier releases ignored the separate user name and password, so those may be
-    # left over from another broker's settings.  A Redis without authentication would refuse such a name, although it
-    # accepts any password for its default user.  Use the separate password only if its user name is unset or "default".
-    if login.get("password") and not has_password and login.get("username") in (None, "", "default"):
+    has_user = re.match(r"[^:]+://[^:/@]+(:[^/]*)?@", url)
+    if login.get("username") and not has_user:
+        added["username"] = login["username"]
+    if login.get("password") and not has_password:
         added["password"] = login["password"]
     added = {name: value for name, value in added.items() if name not in in_url}
     texts = {name: value for name, value in added.items() if isinstance(value, str | int | os.PathLike)}

@@ -40,7 +40,7 @@ from raftplug.kit.batching import apply_each
 from raftplug.kit.ops import Ops
 from raftplug.kit.state import digest_of, hashed, read_stream, write_stream
 from raftplug_queue.errors import Draining, LeaseExpired
-from raftplug_queue.machine import examples, load, requests, values, views
+from raftplug_queue.machine import _old_data, examples, load, requests, values, views
 from raftplug_queue.machine.chords import member_key
 from raftplug_queue.machine.expiries import Expiry
 from raftplug_queue.machine.holders import LAZY, UNTIMED, Holder
@@ -861,7 +861,7 @@ class WorkQueue(QueueState, StateMachine):
             return
         spare = _SPARE_NAMES if has_lease else 0
         if self.agreed < 4:
-            self.routes.bind(tube, binding, is_idle=self._is_idle, spare=spare)
+            _old_data.bind_with_eviction(self, tube, binding, spare, self._has_clients)
         elif binding not in self.routes.of_tube.get(tube, ()):
             # Let bindings exceed the quota: a worker declares its queues at startup, and must be able to start in order
             # to empty a full queue.
@@ -895,13 +895,6 @@ class WorkQueue(QueueState, StateMachine):
             self._tubes_to_purge[name] = None
         self._work += len(self.routes.of_tube.get(name, ()))
         self._on_unbind_all(at, name)
-
-    def _is_idle(self, name: str) -> bool:
-        """Return whether a tube has no jobs, and no client keeps it alive, consumes from it or waits for its jobs."""
-        tube = self.store.tubes.get(name)
-        if tube is not None and tube.jobs:
-            return False
-        return not self._has_clients(name)
 
     def _has_clients(self, name: str) -> bool:
         """Return whether any client consumes from a tube, waits for its jobs, or has pinned it to keep it alive."""

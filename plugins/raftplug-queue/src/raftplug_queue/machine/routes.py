@@ -8,7 +8,6 @@ A declared tube is bound to the exchange "" by its own name.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable
 from typing import Any, Final
 
 from raftplug.errors import QuotaExceeded
@@ -85,45 +84,20 @@ class Routes:
     def __len__(self) -> int:
         return self._count
 
-    def bind(self, tube: str, binding: Binding, is_idle: Callable[[str], bool] | None = None, spare: int = 0) -> None:
+    def bind(self, tube: str, binding: Binding, spare: int = 0) -> None:
         """Add a binding, unless it exists.  Raise QuotaExceeded if there is no room for it.
 
-        `spare` bindings are allowed beyond the limit.  Only state machine versions 2 and 3 pass `is_idle`: if it
-        returns True for a tube, that tube's bindings may be evicted to make room.
+        `spare` bindings are allowed beyond the limit.
         """
         if binding in self.of_tube.get(tube, ()):
             return
-        is_slot_full = len(self._slots.get(_slot(*binding), ())) >= MAX_FANOUT
-        has_room = self._count < MAX_BINDINGS + spare
-        if self._count >= MAX_BINDINGS and is_idle and not is_slot_full:
-            has_room |= self._evict_one(is_idle, keep=tube)
-        if is_slot_full or not has_room:
+        if self.count_in_slot(binding) >= MAX_FANOUT or self._count >= MAX_BINDINGS + spare:
             raise QuotaExceeded(f"the queue is limited to {MAX_BINDINGS:,} bindings, and {MAX_FANOUT:,} per message")
         self._add(tube, binding)
 
-    def _evict_one(self, is_idle: Callable[[str], bool], keep: str) -> bool:
-        """Make room for a new binding by removing all bindings of one tube.  Return whether a tube qualified.
-
-        Choose the oldest tube, other than `keep`, for which `is_idle` is true and whose publishers would notice the
-        missing binding.
-        """
-        for tube in self.of_tube:
-            if tube != keep and is_idle(tube) and self._is_sole_recipient(tube):
-                self.unbind_all(tube)
-                return True
-        return False
-
-    def _is_sole_recipient(self, tube: str) -> bool:
-        """Return whether the tube has only direct bindings, and no other tube has a direct binding with the same key.
-
-        Only such a tube may lose its bindings to make room for others.  Its messages then reach no tube at all, so the
-        publisher notices and binds it again.  If another tube still received them, the publisher would notice nothing,
-        and this tube's copies would be lost.  That can still happen if the exchange also has topic or fanout bindings.
-        """
-        return all(
-            kind == "direct" and len(self._slots[exchange, pattern]) == 1
-            for exchange, kind, pattern in self.of_tube[tube]
-        )
+    def count_in_slot(self, binding: Binding) -> int:
+        """Return how many bindings are stored in the index slot (see `_slot`) to which `binding` belongs."""
+        return len(self._slots.get(_slot(*binding), ()))
 
     def _add(self, tube: str, binding: Binding) -> None:
         exchange, _, _ = binding

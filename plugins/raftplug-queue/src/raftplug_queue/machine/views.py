@@ -212,8 +212,7 @@ def is_bound(queue: QueueState, exchange: str, known: bool | None) -> Any:
     Only a new binding wakes the query.  The caller learns of a removed binding when its wait times out.
     """
     has_binding = exchange in queue.routes.exchanges
-    # In version 1 of the state machine, a new binding does not wake waiting queries, so answer immediately.
-    if has_binding == known and queue.agreed > 1:
+    if has_binding == known:
         return Wait(bound_topic(exchange), answer=has_binding)
     return has_binding
 
