@@ -26,8 +26,9 @@ from typing import Any
 
 import click
 from raftplug_kv import KV
-from raftplug_sqlite.client import AsyncDatabase, checked
+from raftplug_sqlite.client import AsyncDatabase
 from raftplug_sqlite.dbapi import connect
+from raftplug_sqlite.errors import checked
 
 from raftplug.testing import NodeProcesses
 

@@ -21,7 +21,7 @@ from pathlib import Path
 
 import pytest
 from pyrqlite import dbapi2
-from raftplug_sqlite.rqlite import transfers
+from raftplug_sqlite.rqlite import service, transfers
 from raftplug_sqlite.rqlite.requests import parse
 
 from raftplug import Node
@@ -351,24 +351,24 @@ FAMILY = [
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("option", "earlier"),
-    [
-        ("convert_dates=false", {"d": "2024-05-06", "t": 0}),
-        ("convert_booleans=false", {"b": 2}),
-        ("convert_hex=false", {"x": "x'00ff'"}),
-        ("drop_cascades=true", {"children": 0}),
-    ],
-)
-def test_each_compatibility_option_restores_one_behavior_of_release_0_2(tmp_path, option, earlier):
+def test_verbatim_turns_conversions_off_and_pragma_foreign_keys_makes_drop_table_cascade(tmp_path):
     default = {"d": "2024-05-06T00:00:00Z", "t": "1970-01-01T00:00:00Z", "b": True, "x": "AP8=", "children": 1}
+    verbatim = {"d": "2024-05-06", "t": 0, "b": 2, "x": "x'00ff'", "children": 0}
     row = [
         "create table v(d date, t timestamp, b boolean, x)",
         ["insert into v values('2024-05-06', 0, 2, ?)", "x'00ff'"],
     ]
-    with served(tmp_path, 1, f"?{option}") as (port,):
-        for path in ("execute", "execute?queue&wait", "request?transaction"):
-            results(port, path, [*FAMILY, *row, "drop table parent"])
-            [found] = results(port, "query?associative", ["select *, (select count(*) from child) children from v"])
-            assert found["rows"] == [default | earlier]
-            results(port, "execute", ["drop table child", "drop table v"])
+    query = ["select *, (select count(*) from child) children from v"]
+    with served(tmp_path, 1, "") as (port,):
+        for flag, first, expected in (("", [], default), ("&verbatim", ["pragma foreign_keys=on"], verbatim)):
+            for path in ("execute?", "execute?queue&wait", "request?transaction"):
+                results(port, path + flag, [*first, *FAMILY, *row, "drop table parent"])
+                [found] = results(port, f"query?associative{flag}", query)
+                assert found["rows"] == [expected], path
+                results(port, "execute", ["drop table child", "drop table v"])
+
+
+@pytest.mark.parametrize("name", ["convert_dates", "convert_booleans", "convert_hex", "drop_cascades"])
+def test_service_url_with_an_unknown_option_is_refused(name):
+    with pytest.raises(InvalidArgument, match=f"unknown option '{name}'"):
+        service.check(f"rqlite://127.0.0.1:4001?{name}=false")

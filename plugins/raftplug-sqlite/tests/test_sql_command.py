@@ -193,8 +193,8 @@ def test_transactions_command_lists_an_open_transaction_and_kill_rolls_it_back(s
 
 @pytest.mark.slow
 @pytest.mark.parametrize("drop", ["drop table p", "begin; drop table p; commit"])
-@pytest.mark.parametrize(("options", "left"), [((), [[1]]), (("--drop-cascades",), [])])
-def test_drop_table_cascades_only_with_the_drop_cascades_option(sql, drop, options, left):
+@pytest.mark.parametrize(("before", "left"), [((), [[1]]), (("pragma foreign_keys=on",), [])])
+def test_drop_table_cascades_only_after_pragma_foreign_keys(sql, drop, before, left):
     sql("create table p(id primary key); create table c(id references p on delete cascade)")
-    sql(*options, "insert into p values(1); insert into c values(1)", drop)
+    sql(*before, "insert into p values(1); insert into c values(1)", drop)
     assert json.loads(sql("--json", "select * from c"))["rows"] == left

@@ -29,39 +29,6 @@ class TransactionEnded(sqlite3.OperationalError):
         set_executed(self, False)
 
 
-class TemporaryFileError(sqlite3.OperationalError, OSError):
-    """The client cannot write a temporary file.  Programs can catch this as `OperationalError` or as `OSError`."""
-
-
-class _TemporaryFileNotFound(TemporaryFileError, FileNotFoundError):
-    """There is no usable temporary directory."""
-
-
-class _TemporaryFileDenied(TemporaryFileError, PermissionError):
-    """This process may not write to the temporary directory."""
-
-
-class _TemporaryPathNotADirectory(TemporaryFileError, NotADirectoryError):
-    """The path of the temporary directory names a file."""
-
-
-_TEMPORARY_FILE_ERRORS: Final[dict[type[OSError], type[TemporaryFileError]]] = {
-    FileNotFoundError: _TemporaryFileNotFound,
-    PermissionError: _TemporaryFileDenied,
-    NotADirectoryError: _TemporaryPathNotADirectory,
-}
-
-
-def temporary_file_error(cause: OSError, problem: str) -> TemporaryFileError:
-    """Convert the OSError `cause`, from a temporary file, into a DB-API error with the message `problem`.
-
-    The new error is still an OSError.  Common subclasses, such as PermissionError, are preserved too, so an `except`
-    clause for them still catches it.
-    """
-    kind = _TEMPORARY_FILE_ERRORS.get(type(cause), TemporaryFileError)
-    return kind(cause.errno, problem, cause.filename)
-
-
 _CLASSES: Final[dict[str, type[sqlite3.Error]]] = {
     **dict.fromkeys(("ConstraintError", "MismatchError"), sqlite3.IntegrityError),
     **dict.fromkeys(("BindingsError", "TypeError", "ValueError"), sqlite3.ProgrammingError),

@@ -9,11 +9,12 @@ import apsw
 
 from raftplug.errors import LocalFailure
 from raftplug_sqlite import failures, memory, stacks
-from raftplug_sqlite.engine import MAX_ROW_BYTES, MAX_STEPS, Engine
+from raftplug_sqlite.engine import MAX_ROW_BYTES, Engine
 from raftplug_sqlite.files import connect, new_path, noted, remove
 from raftplug_sqlite.functions import MAX_ROWID
 from raftplug_sqlite.libraries import Function
 from raftplug_sqlite.permissions import Mode
+from raftplug_sqlite.results import MAX_STEPS
 from raftplug_sqlite.texts import quoted
 
 

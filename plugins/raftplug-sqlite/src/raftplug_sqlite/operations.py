@@ -6,7 +6,7 @@ Rejecting a transition is a replicated result, so each revision of the execution
 from typing import Any
 
 from raftplug.kit.ops import Field, Ops, int64, list_of, of_type, optional, whole
-from raftplug_sqlite.engine import MAX_STEPS
+from raftplug_sqlite.results import MAX_STEPS
 
 MAX_STATEMENTS = 50_000
 

@@ -23,10 +23,9 @@ from typing import IO, Any, Final, NamedTuple
 import apsw
 
 from raftplug import Client, Consistency, Node
-from raftplug.errors import QueryFailed, RaftplugError, Unavailable
+from raftplug.errors import RaftplugError, Unavailable
 from raftplug.facade import Steps
 from raftplug.kit.state import unpacked
-from raftplug_sqlite._compat import is_too_new
 from raftplug_sqlite.errors import checked
 from raftplug_sqlite.files import Spool
 from raftplug_sqlite.results import Result, failure
@@ -36,7 +35,6 @@ KEPT_BYTES: Final = 128 << 20
 """Up to this many bytes of a result are copied to the client before a cursor returns its first row."""
 _PAGE_S: Final = 1.0  # If a page takes longer than this, the client checks whether the node is still alive.
 _STATUS_S: Final = 3.0
-_NEWER_FIELDS: Final = ("moment", "foreign_keys")  # Nodes of earlier releases reject a query with these fields.
 
 
 class _Origin(NamedTuple):
@@ -110,12 +108,7 @@ class Pages:
 
     def _ask(self, query: Result, consistency: Consistency) -> Steps[Result]:
         """Run a query, and return its result with the first page."""
-        try:
-            result: Result = yield self._read(query, consistency)
-        except QueryFailed as error:
-            if not is_too_new(error):
-                raise
-            result = yield self._read({key: query[key] for key in query.keys() - _NEWER_FIELDS}, consistency)
+        result: Result = yield self._read(query, consistency)
         if "cursor" in result:
             # Remember how to repeat the query if the node loses the remaining pages.  "moment" is the time and random
             # seed that the query used, so the repetition gets the same values.

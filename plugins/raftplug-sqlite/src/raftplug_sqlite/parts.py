@@ -39,9 +39,7 @@ _BEFORE_TABLES: Final = ("table", "view", "exists", "on", "into", "references")
 
 
 def versions() -> str:
-    """Return the tzdata and Python versions as one string.
-
-    It is shown to operators, and members that run release 0.4.0 compare it to detect that nodes run different code.
+    """Return the tzdata and Python versions as one string, which is shown to operators.
 
     The Python version also determines the Unicode version.
     """

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import math
 import os
+import re
 import socket
 import sqlite3
 import time
@@ -18,7 +19,7 @@ from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
 from itertools import count
-from typing import Any
+from typing import Any, Final
 
 from raftplug import Client, Future, arguments
 from raftplug.errors import RaftplugError, TransitionFailed, Unavailable
@@ -26,12 +27,19 @@ from raftplug.facade import Steps, is_interrupt
 from raftplug.kit import forks
 from raftplug.kit.closing import finish_before_close
 from raftplug.outcomes import executed_as
-from raftplug_sqlite._compat import is_too_new
 from raftplug_sqlite.errors import checked, exception_of
 from raftplug_sqlite.leases import LEASE_S, close_view
 from raftplug_sqlite.pages import Pages
 from raftplug_sqlite.results import Result, failure
 from raftplug_sqlite.turns import FIRST_LOCAL
+
+_UPGRADE_POLL_S: Final = 0.5
+_NOT_UPGRADED: Final = (
+    "the group still runs an earlier version of the sqlite machine, which rises once all its members run the current "
+    "release: start or upgrade the members that `raftplug status` names, or remove them"
+)
+# How the state machine refuses an operation or a field that belongs to a later revision than the group runs.
+_TOO_NEW: Final = re.compile(r'\w+: unknown field |a dict like \{"op": …\} is wanted, with one of execute, begin, ')
 
 
 def owner() -> str:
@@ -79,12 +87,31 @@ class Tickets(Pages):
     _asked: list[Future[Any]]  # The running method's requests for tickets.
     _renewed_at = 0.0  # When the request was sent that created the latest ticket, or last renewed it while it waited.
 
-    def _take(self, transition: Result, deadline: float = math.inf) -> Steps[Result | None]:
+    def _once_supported(self, send: Callable[..., Steps[Any]], *arguments: Any) -> Steps[Any]:
+        """Call `send`, which proposes a transition, and repeat it while the group's revision is too old for that.
+
+        A group that an earlier release has stored reaches the current revision once all its members are upgraded.
+        Raise Unavailable if that takes longer than the timeout.
+        """
+        deadline = self._deadline()
+        while True:
+            try:
+                return (yield from send(*arguments))
+            except TransitionFailed as error:
+                if not _TOO_NEW.match(error.message):
+                    raise
+            if (left := deadline - time.monotonic()) <= 0:
+                raise Unavailable(_NOT_UPGRADED)
+            yield from self._ends_within(Future(), min(left, _UPGRADE_POLL_S))  # Sleeps: the future never completes.
+
+    def _take(self, transition: Result, deadline: float = math.inf) -> Steps[Result]:
         """Propose a `transition` that requests a ticket, and return the response.
 
-        Return None if the group has a member that is too old to understand the transition.  Raise "database is locked"
-        if `deadline` passes before the request's own timeout.
+        Raise "database is locked" if `deadline` passes before the request's own timeout.
         """
+        return self._once_supported(self._try_to_take, transition, deadline)
+
+    def _try_to_take(self, transition: Result, deadline: float) -> Steps[Result]:
         forks.notice()
         self._asked.append(future := Future[Any]())
         self._renewed_at = time.monotonic()
@@ -98,12 +125,7 @@ class Tickets(Pages):
         if not (yield from self._is_in_time(future, deadline)):
             self._forgo(future)
             raise _locked()
-        try:
-            return checked((yield from self._await_ticket(future, transition)))
-        except TransitionFailed as error:
-            if is_too_new(error):
-                return None
-            raise
+        return checked((yield from self._await_ticket(future, transition)))
 
     def _request(self, transition: Result, outcome: Future[Any], _: object) -> None:
         try:
@@ -143,15 +165,14 @@ class Tickets(Pages):
 
         `is_writer` is False if the transaction only wants to read so far.
         """
-        begin = {"op": "begin", **fields}
+        begin = {"op": "begin", **fields, "owner": owner()}
         limit = deadline if is_writer else math.inf  # A reader limits this wait in `Session._await_ticket`.
         ticket = 0
         # A failure here counts as not executed: a ticket stores no data, and expires if the response is lost.
         with executed_as(False):
             while not ticket:
-                answer = yield from self._take({**begin, "owner": owner()}, limit)
-                answer = answer or (yield from self._take(begin, limit))
-                ticket = yield from self._await_turn(answer or {}, deadline, is_writer)
+                answer = yield from self._take(begin, limit)
+                ticket = yield from self._await_turn(answer, deadline, is_writer)
         return ticket
 
     def _await_turn(self, answer: Result, deadline: float, is_writer: bool = True) -> Steps[int]:

@@ -74,8 +74,8 @@ class Call(NamedTuple):
     def packed(self) -> bytes:
         """Serialize this object for the journal, the record from which an open transaction can be rebuilt.
 
-        Raft snapshots contain the journal, and nodes of older releases may load them.  So omit the fields that did not
-        exist in this call's `revision` of the execution rules.
+        Raft snapshots contain the journal, and a snapshot has the format of the group's revision.  So omit the fields
+        that did not exist in this call's `revision` of the execution rules.
         """
         fields = [*self[:_SEED_FIELD], self.seed()]
         if self.revision > 1:

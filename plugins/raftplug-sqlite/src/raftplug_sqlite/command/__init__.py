@@ -31,7 +31,6 @@ from raftplug.kit.groups import require_machine
 )
 @click.option("--table", "tables", multiple=True, metavar="NAME", help="Dump only this table; can be repeated.")
 @click.option("--replace", is_flag=True, help="Let a SQLite file replace a non-empty database, or dump overwrite FILE.")
-@click.option("--drop-cascades", is_flag=True, help="Enforce foreign keys for DROP TABLE too. Ignored by load.")
 @request_options(30.0)
 def sql(
     arguments: tuple[str, ...],
@@ -40,7 +39,6 @@ def sql(
     kind: str | None,
     tables: tuple[str, ...],
     replace: bool,
-    drop_cascades: bool,
     target: Target,
     timeout: float,
     as_json: bool,
@@ -87,8 +85,6 @@ def sql(
                 if summary := files.dump(database, name, kind, replace, tables, consistency):
                     emit(summary, as_json)
             else:
-                if drop_cascades:
-                    database.foreign_keys = True
                 with Session(database, consistency, as_json) as session:
                     shell.run(session, arguments, file)
     except (QueryFailed, TransitionFailed):

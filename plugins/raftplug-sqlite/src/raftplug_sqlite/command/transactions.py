@@ -5,18 +5,12 @@ from __future__ import annotations
 from typing import Any
 
 from raftplug import Client
-from raftplug.errors import InvalidArgument, QueryFailed
-from raftplug_sqlite._compat import is_too_new
+from raftplug.errors import InvalidArgument
 
 
 def listed(client: Client, timeout: float) -> list[dict[str, Any]]:
     """Return the open transaction and the transactions that are waiting for it."""
-    try:
-        return list(client.read({"op": "transactions"}, timeout))
-    except QueryFailed as error:
-        if is_too_new(error):
-            raise InvalidArgument("this command needs a leader with raftplug 0.3.0 or later") from None
-        raise
+    return list(client.read({"op": "transactions"}, timeout))
 
 
 def kill(client: Client, name: str, timeout: float) -> dict[str, Any]:

@@ -19,6 +19,7 @@ from raftplug.errors import (
     TransitionFailed,
 )
 from raftplug.outcomes import was_executed
+from raftplug_sqlite.rqlite.forms import conversion_of
 from raftplug_sqlite.rqlite.requests import Options
 
 Json = dict[str, Any]
@@ -45,7 +46,7 @@ def _table(columns: Sequence[str], declared: Sequence[str | None], rows: Sequenc
     as_array = "blob_array" in options
     values = [[_value(value, as_array) for value in row] for row in rows]
     for at, name in enumerate(types):
-        if convert := options.forms.of(name):
+        if "verbatim" not in options and (convert := conversion_of(name)):
             for row in values:
                 row[at] = convert(row[at])
     if "associative" in options:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Any, Final
 
@@ -35,25 +34,11 @@ def _as_boolean(value: Any) -> Any:
     return value > 0 if type(value) is int else value
 
 
-@dataclass(frozen=True)
-class Forms:
-    """Which value conversions are enabled.  Each field is an option of the service.
-
-    Attributes:
-        convert_dates: format the values of DATE, DATETIME and TIMESTAMP columns as RFC 3339.
-        convert_booleans: return the integers in BOOLEAN columns as true or false.
-        convert_hex: treat a string parameter such as x'0aff' as a blob.
-    """
-
-    convert_dates: bool = False
-    convert_booleans: bool = False
-    convert_hex: bool = False
-
-    def of(self, declared: str) -> Callable[[Any], Any] | None:
-        """Return the conversion function for a column with this declared type, or None."""
-        if self.convert_dates and declared in ("date", "datetime", "timestamp"):
-            return as_time
-        return _as_boolean if self.convert_booleans and declared == "boolean" else None
+def conversion_of(declared: str) -> Callable[[Any], Any] | None:
+    """Return the conversion function for a column with this declared type, or None."""
+    if declared in ("date", "datetime", "timestamp"):
+        return as_time
+    return _as_boolean if declared == "boolean" else None
 
 
 def parameter_of(text: str) -> str | bytes:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import sqlite3
 from collections.abc import Awaitable, Callable
-from dataclasses import fields
 from functools import partial
 from typing import Final
 from urllib.parse import quote
@@ -18,7 +17,6 @@ from raftplug import Node, reading, urls
 from raftplug.errors import InvalidArgument, RaftplugError
 from raftplug.kit.listener import Listener, Right
 from raftplug_sqlite.rqlite.answers import failure
-from raftplug_sqlite.rqlite.forms import Forms
 from raftplug_sqlite.rqlite.members import Members
 from raftplug_sqlite.rqlite.requests import Options
 from raftplug_sqlite.rqlite.statements import Statements
@@ -26,7 +24,6 @@ from raftplug_sqlite.rqlite.transfers import Transfers
 
 _PORT: Final = 4001
 _STANDBY_AFTER_S: Final = 0.5  # If the node starts within this time, the port is opened only once.
-_SWITCHES: Final = {"convert_dates": True, "convert_booleans": True, "convert_hex": True, "drop_cascades": False}
 Handler = Callable[[Request, Options], Awaitable[Response]]
 
 
@@ -40,7 +37,7 @@ class _Access(Access):
 
 def check(url: str) -> Listener:
     """Raise InvalidArgument if the URL, or a file that it names, is invalid."""
-    listener = Listener(url, port=_PORT, options={**LIMITS, **_SWITCHES, "streams": 0, "max_load": "4GB"})
+    listener = Listener(url, port=_PORT, options={**LIMITS, "streams": 0, "max_load": "4GB"})
     if not listener.options["requests"] or not reading.size(listener.options["max_load"]):
         raise InvalidArgument("rqlite options requests and max_load must be at least 1")
     if urls.scheme_of(listener.options["advertise"] or url) != "rqlite":
@@ -52,8 +49,7 @@ async def serve(node: Node, group: str, url: str) -> None:
     """Serve until the node stops."""
     listener = check(url)
     buffers = Buffers(listener.turned_away)
-    statements = Statements(node, group, buffers, listener.options["drop_cascades"])
-    forms = Forms(*(listener.options[field.name] for field in fields(Forms)))
+    statements = Statements(node, group, buffers)
     transfers = Transfers(node, group, reading.size(listener.options["max_load"]))
     members = Members(node, group, "https" if listener.tls else "http")
     table: list[tuple[str, str, Handler, Right]] = [
@@ -72,7 +68,7 @@ async def serve(node: Node, group: str, url: str) -> None:
         ("POST", "/snapshot", members.snapshot, Right.ADMIN),
     ]
     endpoints = [
-        Endpoint(method, path, partial(_answer, node, forms, handler), right, is_upload=handler == transfers.load)
+        Endpoint(method, path, partial(_answer, node, handler), right, is_upload=handler == transfers.load)
         for method, path, handler, right in table
     ]
     address = urls.build("rqlite", listener.host, listener.port, "")
@@ -92,9 +88,9 @@ async def standby(reason: Callable[[], str], url: str) -> None:
     await run(check(url), Routes(endpoints), "answers rqlite's health checks", guard=_Access)
 
 
-async def _answer(node: Node, forms: Forms, handler: Handler, request: Request) -> Response:
+async def _answer(node: Node, handler: Handler, request: Request) -> Response:
     try:
-        response = await handler(request, Options(request, forms))
+        response = await handler(request, Options(request))
     except RaftplugError as error:
         response = failure(error)
     except ClientDisconnect:
