@@ -116,14 +116,6 @@ def test_map_copy_starts_over_if_the_node_dropped_its_paged_listing(client, monk
     assert Map(client, "again").copy() == {1: 1, 2: 2} and not losses
 
 
-def test_map_copy_and_observe_work_with_a_node_that_lacks_paging(client):
-    with patch.object(Primitives, "_ask_page", side_effect=ValueError):
-        old = Map(client, "old")
-        seen = old.observe()
-        old[1] = 1
-        assert [next(seen), next(seen), old.copy()] == [{}, {1: 1}, {1: 1}]
-
-
 def test_load_snapshot_rejects_a_stream_truncated_between_records():
     state = State()
     state.acquire(1)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from random import Random
-from unittest.mock import Mock, patch
+from unittest.mock import patch
 
 import pytest
 from raftplug_primitives import Group, LockLost, Map, Primitives, Queue, Set, items, parts, staging
@@ -181,13 +181,6 @@ def test_map_set_and_queue_send_a_large_write_in_parts(client, applied):
     queue.put_all(given)
     assert Map(client, "parts") == given and Set(client, "parts").copy() == set(given)
     assert [queue.get(0) for _ in given] == list(given) and applied() == 3
-
-
-def test_large_write_is_sent_in_one_entry_if_the_group_lacks_staging(client, applied, monkeypatch):
-    monkeypatch.setattr(Primitives, "_stage", Mock(side_effect=ValueError))
-    queue = Queue(client, "whole")
-    queue.put_all(range(10))
-    assert len(queue) == applied() == 10
 
 
 @pytest.mark.slow

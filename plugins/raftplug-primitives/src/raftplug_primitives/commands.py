@@ -10,7 +10,7 @@ from typing import Any
 import click
 
 from raftplug.cli import Target, emit, request_options, target
-from raftplug.errors import InvalidArgument, QueryFailed, UpgradePending
+from raftplug.errors import InvalidArgument
 from raftplug.facade import sync
 from raftplug.system import require_posix
 from raftplug_primitives.arguments import seconds_of
@@ -146,10 +146,7 @@ def primitives() -> None:
 def list_names(target: Target, timeout: float, as_json: bool) -> None:
     """List the stored counters, maps, queues and other primitives."""
     with target.connect() as client:
-        try:
-            found = sync(read)(client, {"op": "names"}, timeout)
-        except QueryFailed as error:
-            raise UpgradePending("the listing needs a newer raftplug-primitives on the nodes") from error
+        found = sync(read)(client, {"op": "names"}, timeout)
     emit([_named(kind, name) for kind, name in found], as_json)
 
 

@@ -57,7 +57,7 @@ class _Calls:
         """Delete the counter, which frees its space and resets it to its default.  Return whether it existed.
 
         Raises:
-            UpgradePending: a member of the group runs a release that does not support deleting counters.
+            UpgradePending: the group is still at a state machine version that cannot delete counters.
             ClusterError: as for `add`.
         """
         return bool((yield from proposed(self._client, {"op": "counter_delete", "name": self.name}, self._request_s)))

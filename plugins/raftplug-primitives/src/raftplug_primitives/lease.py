@@ -118,9 +118,7 @@ class _Lease:
 
         The id distinguishes this lease from leases of the same name in other clusters.
         """
-        # The application may pass a substitute for `Client` that has no `cluster_id` attribute.  A read would never
-        # give it an id, so skip the read in that case.
-        if getattr(self._client, "cluster_id", "") is None:
+        if self._client.cluster_id is None:
             yield from read(self._client, {"op": "ticket", "ticket": self._ticket}, self._request_s)
 
     def _take_or_extend(self) -> Steps[int]:

@@ -6,7 +6,7 @@ from collections.abc import ItemsView, Iterable, Iterator, KeysView, Mapping, Va
 from typing import Any, Final
 
 from raftplug import Client
-from raftplug.errors import QueryFailed, TooLarge
+from raftplug.errors import TooLarge
 from raftplug.facade import Steps, coroutine, sync
 from raftplug.outcomes import set_executed, was_executed
 from raftplug_primitives.arguments import Duration, check_place, seconds_of, warn_if_one_value
@@ -106,10 +106,7 @@ class Items:
     def _popitem(self) -> Steps[tuple[Key, Any]]:
         """Remove and return the newest item.  No two callers get the same item.  Raises KeyError if there is none."""
         while True:
-            try:
-                keys = yield self._client.read_async({"op": "last_key", "name": self._place}, self._request_s)
-            except QueryFailed:  # A node of release 0.1 lacks this query.
-                keys = list((yield from self._all()))[-1:]
+            keys = yield from read(self._client, {"op": "last_key", "name": self._place}, self._request_s)
             if not keys:
                 raise KeyError(f"{self.name!r} is empty")
             _, before = yield from self._store(remove=keys)

@@ -6,7 +6,6 @@ from collections.abc import Callable
 from typing import Any, Final, Generic, Self, TypeVar
 
 from raftplug import Client, Future
-from raftplug.errors import QueryFailed
 from raftplug.facade import Steps, coroutine, sync
 from raftplug.kit.closing import StopSignal
 from raftplug_primitives.arguments import seconds_of
@@ -50,12 +49,10 @@ class _Observer(Generic[T]):
         self._page_s = REQUEST_S if timeout is None else self._timeout or TRY_S
         self._convert = convert
         self._stop = StopSignal()
-        self._has_pages = True  # Whether to read results in pages, which a node of release 0.1 does not support.
         self._asked: Future | None = self._ask(end_of(self._client, self._timeout))
 
     def _ask(self, until: float) -> Future:
-        query = page_of(self._query) if self._has_pages else self._query
-        asked = self._client.wait_async(query, min(_CONTACT_S, left_until(self._client, until)))
+        asked = self._client.wait_async(page_of(self._query), min(_CONTACT_S, left_until(self._client, until)))
         return bounded(self._client, asked, limit_of(self._client, until))
 
     def close(self) -> None:
@@ -69,14 +66,8 @@ class _Observer(Generic[T]):
         """
         asked = self._asked or self._ask(until)
         self._asked = None
-        if self._has_pages:
-            try:
-                return (yield from completed(self._client, self._query, (yield asked), self._page_s))
-            except QueryFailed:
-                self._has_pages = False
-                asked = self._ask(until)
-        self._has_pages = True  # Try paging again next time: the node may have been upgraded by then.
-        return (yield from answered(self._client, asked))
+        first = yield from answered(self._client, asked)
+        return (yield from completed(self._client, self._query, first, self._page_s))
 
     def _advance(self) -> Steps[list[T]]:
         """Wait for the next state and return `[state]`, or `[]` on timeout or after `close`."""
@@ -100,9 +91,7 @@ class Observer(_Observer[T]):
 
         An error from that read is not raised here, but by the first `next`.
         """
-        if self._asked is not None and isinstance(self._asked.exception(), QueryFailed):
-            self._has_pages = False
-            self._asked = self._ask(end_of(self._client, self._timeout))
+        if self._asked is not None:
             self._asked.exception()
         return self
 

@@ -10,18 +10,15 @@ from typing import Any, Final
 from raftplug import Client
 from raftplug.codec import decode, encode
 from raftplug.errors import (
-    InvalidArgument,
     InvalidTransition,
     OutcomeUnknown,
     Overloaded,
     RaftplugError,
     TooLarge,
-    TransitionFailed,
     Unavailable,
 )
 from raftplug.facade import Steps
 from raftplug.kit.closing import finish_before_close
-from raftplug_primitives._compat import lacks_staging
 from raftplug_primitives.requests import end_of, left_until, proposed
 from raftplug_primitives.staging import IDLE_S, ROWS, room_for
 
@@ -35,11 +32,8 @@ _TIMEOUT_S: Final = 2 * IDLE_S
 _PAUSE_S: Final = 0.25
 
 
-class _Unsupported(Exception):
-    """The group rejected the parts, but may accept the write as a single log entry.
-
-    Either the group runs an older release, or an item only just fits into an entry.
-    """
+class _PartTooLarge(Exception):
+    """An item is too large or too deeply nested for a part, but may just fit if the write is a single log entry."""
 
 
 def written(client: Client, transition: dict[str, Any], timeout: float | None) -> Steps[Any]:
@@ -65,7 +59,7 @@ def written(client: Client, transition: dict[str, Any], timeout: float | None) -
             if not left_until(client, end):
                 raise Overloaded(f"other large writes left no room for {_TIMEOUT_S} s; nothing changed")
             yield client.sleep_async(_PAUSE_S)
-    except _Unsupported:
+    except _PartTooLarge:
         pass
     else:
         return answer
@@ -114,7 +108,7 @@ def _attempt(client: Client, head: dict[str, Any], parts: list[bytes], room: int
             count += len(rows)
         return (yield from proposed(client, {"op": "commit", "id": id, "count": count}, timeout))
     except BaseException as error:
-        if count or not isinstance(error, _Unsupported):
+        if count or not isinstance(error, _PartTooLarge):
             with suppress(RaftplugError):
                 frees_room = {"op": "commit", "id": id, "count": 0}
                 finish_before_close(client, client.propose_async(frees_room, timeout))
@@ -123,12 +117,8 @@ def _attempt(client: Client, head: dict[str, Any], parts: list[bytes], room: int
 
 def _staged(client: Client, fields: dict[str, Any], timeout: float | None) -> Steps[Any]:
     try:
-        return (yield client.propose_async({"op": "stage", **fields}, timeout))
+        return (yield from proposed(client, {"op": "stage", **fields}, timeout))
     except OutcomeUnknown as error:
         raise Unavailable("a part of the write got no answer; nothing changed") from error
-    except TransitionFailed as error:
-        if lacks_staging(error.message, fields["write"]["op"]):
-            raise _Unsupported from None
-        raise InvalidArgument(error.message) from None
     except (TooLarge, InvalidTransition):
-        raise _Unsupported from None
+        raise _PartTooLarge from None

@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 import threading
 import weakref
-from contextlib import suppress
 from typing import Any, Final
 
 from raftplug import Client, Future
@@ -21,7 +20,6 @@ from raftplug.errors import (
 from raftplug.facade import Steps
 from raftplug.kit.groups import require_machine
 from raftplug.kit.keepalive import clock
-from raftplug_primitives._compat import lacks_operation
 from raftplug_primitives.pages import WHOLE
 
 REQUEST_S: Final = 10.0
@@ -32,6 +30,8 @@ _GRACE_S: Final = 0.5  # Extra time to receive the response that a node sends wh
 _TIMER_S: Final = 2.0  # The longest timer.  Timers cannot be cancelled, so long ones would accumulate.
 # The maximum attempts to read a listing.  It restarts if the node has evicted it, or a new leader does not have it.
 _RESTARTS: Final = 8
+_UNKNOWN_OPERATION: Final = "is wanted, with one of acquire, release,"  # Part of the state machine's refusal.
+_UPGRADE_POLL_S: Final = 0.5  # Pause before resending a transition that the group's version lacks.
 
 
 def answered(client: Client, request: Future) -> Steps[Any]:
@@ -51,17 +51,25 @@ def answered(client: Client, request: Future) -> Steps[Any]:
 def proposed(client: Client, transition: dict[str, Any], timeout: float | None) -> Steps[Any]:
     """Propose a transition and return its result.
 
-    A rejection by the state machine is raised as InvalidArgument, QuotaExceeded or, for an operation that the group
-    does not support yet, UpgradePending.
+    A rejection by the state machine is raised as InvalidArgument or QuotaExceeded.  A group that was stored at an old
+    state machine version may lack the operation.  Then wait up to `timeout` for it to advance, and raise UpgradePending
+    if it does not.
     """
-    try:
-        return (yield from answered(client, client.propose_async(transition, timeout)))
-    except QuotaExceeded:
-        raise
-    except TransitionFailed as error:
-        if lacks_operation(error.message):
-            raise UpgradePending(f"{transition['op']} needs a newer raftplug-primitives on every member") from None
-        raise InvalidArgument(error.message) from None
+    end = end_of(client, timeout)
+    while True:
+        try:
+            return (yield from answered(client, client.propose_async(transition, timeout)))
+        except QuotaExceeded:
+            raise
+        except TransitionFailed as error:
+            if _UNKNOWN_OPERATION not in error.message:
+                raise InvalidArgument(error.message) from None
+        if left_until(client, end) < _UPGRADE_POLL_S:
+            raise UpgradePending(
+                "the group is still at an old version of the state machine 'primitives', which lacks the operation "
+                f"{transition['op']!r}: upgrade and start every member, or remove those that are gone"
+            )
+        yield client.sleep_async(_UPGRADE_POLL_S)
 
 
 def read(client: Client, query: dict[str, Any], timeout: float | None) -> Steps[Any]:
@@ -70,9 +78,8 @@ def read(client: Client, query: dict[str, Any], timeout: float | None) -> Steps[
     A query that lists rows, such as a map's items, is read in pages.  The timeout then applies to each page.
     """
     if query["op"] in WHOLE:
-        with suppress(QueryFailed):  # A node of release 0.1 does not support paged queries.
-            first = yield client.read_async(page_of(query), timeout)
-            return (yield from completed(client, query, first, timeout))
+        first = yield from answered(client, client.read_async(page_of(query), timeout))
+        return (yield from completed(client, query, first, timeout))
     return (yield from answered(client, client.read_async(query, timeout)))
 
 

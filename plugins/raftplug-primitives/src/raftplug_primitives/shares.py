@@ -43,7 +43,7 @@ def _in_different_clusters(first: Client, second: Client) -> bool:
     When in doubt, return False, so that their leases of the same name and holder are treated as one lease.  That is
     safe, because it can only make a `Lease` object assume an earlier expiry.
     """
-    ids = {getattr(client, "cluster_id", None) for client in (first, second)}  # A substitute `Client` may lack it.
+    ids = {first.cluster_id, second.cluster_id}
     return len(ids) == 2 and None not in ids
 
 
