@@ -148,9 +148,9 @@ def homes() -> dict[griffe.Object, str]:
 
 
 def bases_of(definition: griffe.Object | None) -> list[griffe.Class]:
-    """The direct base classes that raftplug defines, except those for deprecated uses."""
+    """The direct base classes that raftplug defines."""
     bases = (find(base.canonical_path) for base in getattr(definition, "bases", ()))
-    return [base for base in bases if base is not None and base.is_class and base.module.name != "_compat"]
+    return [base for base in bases if base is not None and base.is_class]
 
 
 def public_bases(definition: griffe.Object | None) -> Iterator[griffe.Class]:

@@ -151,10 +151,6 @@ def test_catalog_stays_small_when_many_dicts_are_only_read_or_emptied(virtual):
     assert len(list(Catalog(KV(virtual.client)).dicts())) < 65
 
 
-@pytest.mark.slow
-def test_reading_a_dict_adds_it_to_the_catalog_at_the_older_machine_version_4(monkeypatch):
-    monkeypatch.setattr(Machine, "version", 4)
-    with VirtualCluster(Machine) as cluster:
-        cluster.sleep(2)
-        DistributedDict(cluster.client, "flags/").get("beta")
-        assert list(Catalog(KV(cluster.client)).dicts()) == [b"flags/"]
+def test_reading_a_dict_adds_it_to_the_catalog(virtual):
+    DistributedDict(virtual.client, "flags/").get("beta")
+    assert list(Catalog(KV(virtual.client)).dicts()) == [b"flags/"]

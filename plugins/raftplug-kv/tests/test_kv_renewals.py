@@ -14,7 +14,7 @@ TTL_S = 9  # Renewed every 3 s.
 
 
 class WithoutJointRenewals(Machine):
-    """Behaves like a group that still has a member of release 0.2.0."""
+    """Keeps a group at the state machine version at which release 0.2.0 stored it."""
 
     version = 2
 

@@ -5,7 +5,6 @@ from types import SimpleNamespace
 
 import pytest
 from raftplug_kv import KV, DistributedDict, Machine
-from raftplug_kv._compat import FormerMachine
 from raftplug_kv.client import compare, put
 
 from raftplug.errors import InvalidArgument
@@ -73,7 +72,7 @@ def it():
 
 
 def test_interruption_tests_cover_every_blocking_kv_and_dict_method():
-    assert blocking_methods(KV) - blocking_methods(FormerMachine) == {*OF_KV, "grant"}
+    assert blocking_methods(KV) == {*OF_KV, "grant"}
     assert blocking_methods(DistributedDict) == OF_DICT.keys()
 
 

@@ -49,7 +49,7 @@ async def _serve(node: Node, group: str, url: str) -> None:
 
 @hookimpl
 def raftplug_services() -> dict[str, Callable[[Node, str, str], Awaitable[None]]]:
-    from raftplug_kv import KV, Machine
+    from raftplug_kv import Machine
 
-    vars(_serve).update(check=_check, machines=("kv", Machine, KV))
+    vars(_serve).update(check=_check, machines=("kv", Machine))
     return {"etcd": _serve}

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import urlsplit
 
 import uvicorn
-from raftplug_kv import KV, Machine
+from raftplug_kv import Machine
 from raftplug_kv.etcd import OPTIONS, limits_of
 
 from raftplug import urls
@@ -121,7 +121,7 @@ async def run(
             connections.close()
 
 
-vars(serve).update(check=check, standby=standby, machines=("kv", Machine, KV, object))
+vars(serve).update(check=check, standby=standby, machines=("kv", Machine, object))
 
 
 async def _not_kv(node: Node, group: str) -> str:

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import suppress
 from typing import Any, Final
 
 from raftplug.kit.batching import batches
 from raftplug_kv.client import KV, KeyValue
 from raftplug_kv.encoding import decoded, encoded, from_text, is_misleading, may_be_text, to_json, to_text
-from raftplug_kv.errors import InvalidValue, Unsupported
+from raftplug_kv.errors import InvalidValue
 from raftplug_kv.requests import Request
 
 _MAX_KEYS: Final = 1_000  # Per "formats" query.
@@ -26,29 +25,27 @@ class Catalog:
         self._kv = kv
         self._raw = raw
 
-    def record(self, prefix: bytes) -> None:
+    def record(self, prefix: bytes, *, waits: bool = True) -> None:
         """Record in the store that a key prefix belongs to a `DistributedDict`, so that its values count as msgpack.
 
         Does nothing if this prefix, or a shorter one that covers it, is already recorded.
 
         Raises:
-            Unsupported: the group runs a state machine version before 2.
+            Unsupported: the group is below state machine version 5.  With `waits`, only after the timeout.
         """
         if self._formats([[prefix, 0]]) != ["dict"]:
-            try:
-                self._kv.change({"op": "use_dict", "prefix": prefix})
-            except Unsupported:  # The group runs a state machine version before 5.
-                self._kv.change({"op": "dict", "prefix": prefix})
+            change = self._kv.change if waits else self._kv._change_now
+            change({"op": "use_dict", "prefix": prefix})
 
     def dicts(self) -> Iterator[bytes]:
-        """Yield the recorded `DistributedDict` prefixes, sorted.  Raises Unsupported if the node is too old."""
+        """Yield the recorded `DistributedDict` prefixes, sorted."""
         start = b""
         while found := self._kv.ask({"op": "dicts", "start": start})["items"]:
             yield from found
             start = found[-1] + b"\0"
 
     def texts(self, prefix: str = "") -> Iterator[list[Any]]:
-        """Yield `[key, value]` for the text keys under `prefix`, sorted.  Raises Unsupported if the node is too old.
+        """Yield `[key, value]` for the text keys under `prefix`, sorted.
 
         Text keys are a separate key space of the store, with strings as keys and plain data as values.
         """
@@ -112,19 +109,14 @@ class Catalog:
     def txn(self, txn: Request, typed: list[bytes]) -> Any:
         """Execute a transaction, and have the store record that the values of the keys in `typed` were entered as text.
 
-        A `DistributedDict` that later reads these values then does not mistake them for msgpack.  If the group is too
-        old to record that, only the transaction is executed.
+        A `DistributedDict` that later reads these values then does not mistake them for msgpack.
         """
-        if typed:
-            with suppress(Unsupported):
-                return self._kv.change({"op": "typed", "txn": txn, "keys": typed})
-        return self._kv.change(txn)
+        return self._kv.change({"op": "typed", "txn": txn, "keys": typed} if typed else txn)
 
     def _formats(self, versions: list[list[Any]]) -> list[str]:
-        if not self._raw:
-            with suppress(Unsupported):
-                return [each for query in format_queries(versions) for each in self._kv.ask(query)["formats"]]
-        return ["raw"] * len(versions)
+        if self._raw:
+            return ["raw"] * len(versions)
+        return [each for query in format_queries(versions) for each in self._kv.ask(query)["formats"]]
 
 
 def format_queries(versions: list[list[Any]]) -> Iterator[Request]:

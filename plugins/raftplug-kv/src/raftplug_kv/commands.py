@@ -22,7 +22,6 @@ from raftplug_kv.catalog import Catalog
 from raftplug_kv.client import KV, Event, KeyValue, TxnResult
 from raftplug_kv.dumps import from_plain
 from raftplug_kv.encoding import plain
-from raftplug_kv.errors import Unsupported
 from raftplug_kv.requests import Request
 from raftplug_kv.store import ALL
 from raftplug_kv.transfer import dump, load
@@ -410,8 +409,8 @@ def _text_key_hint(client: Client, store: KV, name: bytes, timeout: float) -> st
     key = name.decode(errors="replace")
     query = {"op": "get", "key": key}
     exists = client.read(query, timeout=timeout) is not None
-    with suppress(Unsupported):  # "get" also returns None for a key whose value is null, so check the listing.
-        exists = exists or [key, None] in store.ask({"op": "texts", "prefix": key, "limit": 1})["items"]
+    # "get" also returns None for a key whose value is null, so check the listing.
+    exists = exists or [key, None] in store.ask({"op": "texts", "prefix": key, "limit": 1})["items"]
     command = f"raftplug read {shlex.quote(json.dumps(query))}"
     return f" among the byte keys, but `raftplug propose` stored a text key of that name: use {command}" * exists
 

@@ -2,18 +2,18 @@
 
 ::
 
-    {"format": "raftplug-kv", "version": 1, "revision": 7}
+    {"format": "raftplug-kv", "version": 2, "revision": 7}
     {"key": "colour", "value": "green"}
     {"key": "image", "value": {"base64": "/9j/"}}
     {"keys": 2}
 
 The keys are sorted by their bytes.  Keys and values that are not UTF-8 are base64-encoded.  The last line has the
-number of keys, and shows that the dump is complete.  Version 2 is written only if a dump needs any of these lines::
+number of keys, and shows that the dump is complete.  Version 2 added these lines::
 
     {"dict": "settings/"}                                  the prefix of a DistributedDict
     {"text_key": "visits", "value": 7}                     a text key
     {"text_key": "blob", "msgpack": {"base64": "xAH/"}}    a text key whose value JSON cannot hold
-    {"key": "workers", "value": "8", "typed": true}        text that is also valid msgpack
+    {"key": "workers", "value": "8", "typed": true}        a value that was entered as text
 """
 
 from __future__ import annotations
@@ -65,9 +65,9 @@ def from_plain(value: Any, what: str) -> bytes:
     raise InvalidArgument(f'{what} must be text or {{"base64": "…"}}, not {short(value)}')
 
 
-def header(revision: int, version: int) -> str:
-    """Return the first line of a dump, with the store `revision` that was dumped and the file format's `version`."""
-    return _line({"format": FORMAT, "version": version, "revision": revision})
+def header(revision: int) -> str:
+    """Return the first line of a dump, with the store `revision` that was dumped."""
+    return _line({"format": FORMAT, "version": VERSION, "revision": revision})
 
 
 def write(items: Iterable[Item]) -> Iterator[str]:

@@ -25,7 +25,7 @@ class InvalidValue(InvalidArgument, ValueError):
 
 
 class Unsupported(InvalidArgument):
-    """A member of the group runs a release that does not support this request; nothing was changed."""
+    """The group is still at an old state machine version that lacks this request; nothing was changed."""
 
 
 class NotInRange(InvalidArgument):

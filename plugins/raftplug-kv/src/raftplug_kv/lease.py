@@ -96,7 +96,8 @@ def _renew(client: Client, ids: list[int], timeout: float) -> Steps[list[int]]:
         yield _end_of(renewal)
         try:
             expired += [id for id, ttl in zip(part, renewal.result(0)["ttls"], strict=True) if not ttl]
-        # Release 0.2.0 does not know "lease_keepalive_all", and a small max_transition_bytes may not fit the request.
+        # A small max_transition_bytes may not fit the request.  Or the group is still below state machine version 3,
+        # and the leases would expire while waiting for it to advance.
         except (TransitionFailed, TooLarge):
             expired += yield from _renew_singly(client, part, timeout)
     return expired

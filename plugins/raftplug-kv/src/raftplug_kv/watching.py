@@ -11,11 +11,10 @@ from weakref import WeakKeyDictionary
 
 from raftplug import Client, Future
 from raftplug.arguments import seconds
-from raftplug.errors import QueryFailed, RaftplugError, TooLarge
+from raftplug.errors import QueryFailed, RaftplugError
 from raftplug.facade import Steps, coroutine, sync
 from raftplug.kit.closing import StopSignal
 from raftplug.kit.keepalive import clock
-from raftplug_kv._compat import lacks_fragments
 from raftplug_kv.replies import OWN_ERRORS, checked
 from raftplug_kv.requests import Request
 
@@ -63,8 +62,8 @@ class Watching:
         """
         seconds(idle)
         self._client = client
-        self._wait = client.long_poll() if type(client) is Client else client.wait_async
-        self._query = query
+        self._wait = client.long_poll()
+        self._query = {**query, "fragment": True}  # The node may split a large revision over several responses.
         self._idle = math.inf if idle is None else idle
         self._timeout = timeout
         self._period = _PROBE_S if require_leader else math.inf
@@ -74,32 +73,17 @@ class Watching:
         self.taken = 0
         self.stop = StopSignal()
         self._last: Request = {}  # The last response.
-        self._is_large = False  # Whether the request for the next events has failed because they were too large.
-        # "fragment" allows the node to split a large revision over several responses, but older nodes reject the field.
-        # Omit it if the watch starts now: the first response then has no events, and a rejection would delay the start.
-        if query["cursor"]:
-            query["fragment"] = True
-        self.first: Future | None = client.read_async(query, timeout=timeout)
+        self.first: Future | None = client.read_async(self._query, timeout=timeout)
 
     def _fill(self) -> Steps[bool]:
         """Wait until events are buffered.  Returns False after the idle timeout, or once the watch is closed."""
         if self.stop.is_set:
             return False
         if self.taken and self.taken == len(self.events):
-            self.events, self.taken, self._is_large = [], 0, False
+            self.events, self.taken = [], 0
         while not self.events or self._last.get("fragment"):
-            try:
-                if not (yield from self.stop.run(self._fragment())):
-                    return False
-            except (QueryFailed, TooLarge) as error:
-                is_large = isinstance(error, TooLarge) or error.kind == "ResponseTooLarge"
-                if is_large and "fragment" not in self._query and not self._is_large:
-                    self._query["fragment"] = self._is_large = True
-                elif lacks_fragments(error) and not self.events:
-                    del self._query["fragment"]
-                else:
-                    raise
-                self.first = None
+            if not (yield from self.stop.run(self._fragment())):
+                return False
         return True
 
     def _fragment(self) -> Steps[bool]:
@@ -108,7 +92,7 @@ class Watching:
         while True:
             if self.first is not None:
                 answer = yield from self._started(self.first)
-                self.first, self._query["fragment"] = None, True
+                self.first = None
             else:
                 wait = max(0.0, min(deadline - clock(client), self._period))
                 answer = yield self._wait(self._query, None if wait == math.inf else wait)

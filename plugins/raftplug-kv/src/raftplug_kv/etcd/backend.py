@@ -120,7 +120,7 @@ class Backend:
         """
         try:
             complete(request)
-        except InvalidRequest:  # Send the limit only if it is needed: earlier releases reject the field.
+        except InvalidRequest:  # Add the limit only if needed: only a txn has this field, from machine version 3 on.
             complete(request, self.limits.txn_ops)
             request["most_operations"] = self.limits.txn_ops
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Callable, Iterable
 from typing import Any, Final
 
@@ -14,7 +13,6 @@ from raftplug_kv.lease import MAX_RENEWALS
 Renewed = tuple[int, dict[int, int]]
 """The revision, and the TTL of each lease, which is 0 if it has ended."""
 _ID_BYTES: Final = 10
-_OLD_S: Final = 10.0  # After a group rejects "lease_keepalive_all", renew leases singly for this long.
 
 
 class Renewals:
@@ -30,7 +28,6 @@ class Renewals:
         self._ids: dict[int, None] = {}
         self._next: asyncio.Task[Renewed] | None = None
         self._turn = asyncio.Lock()
-        self._old_until = 0.0
 
     def renew(self, ids: Iterable[int]) -> asyncio.Future[Renewed]:
         """Add leases to the next batch of renewals, and return the batch's future.
@@ -54,11 +51,10 @@ class Renewals:
 
     async def _part(self, ids: list[int]) -> tuple[int, list[int]]:
         """Renew leases, in one transition if possible.  Return the revision, and each lease's TTL (0 if it ended)."""
-        if time.monotonic() >= self._old_until:
-            try:
-                answer = await self._propose({"op": "lease_keepalive_all", "ids": ids})
-                return answer["revision"], answer["ttls"]
-            except TransitionFailed:  # A member runs release 0.2.0, which lacks this op: renew singly for a while.
-                self._old_until = time.monotonic() + _OLD_S
-        answers = [await each for each in [self._propose({"op": "lease_keepalive", "id": id}) for id in ids]]
-        return answers[-1]["revision"], [each["ttl"] for each in answers]
+        try:
+            answer = await self._propose({"op": "lease_keepalive_all", "ids": ids})
+        except TransitionFailed:
+            # The group is still below state machine version 3, and the leases would expire while waiting for it.
+            answers = [await each for each in [self._propose({"op": "lease_keepalive", "id": id}) for id in ids]]
+            return answers[-1]["revision"], [each["ttl"] for each in answers]
+        return answer["revision"], answer["ttls"]
