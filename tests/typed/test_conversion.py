@@ -30,7 +30,7 @@ from raftplug import StoredAs, Types, codec, errors
 from raftplug._machine.adapters import driven
 from raftplug._machine.apply_context import ApplyContext
 from raftplug._machine.failures import FIELDS
-from raftplug.typed.earlier_types import earlier_types
+from raftplug._old_data.earlier_types import earlier_types
 from raftplug.typed.exceptions import as_declared, attach_fields
 from raftplug.typed.sets import SortedSet, in_order, sorted_key
 from raftplug.typed.types import Undeclared

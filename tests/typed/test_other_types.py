@@ -24,10 +24,10 @@ from pydantic import HttpUrl, SecretBytes, SecretStr
 import raftplug
 from raftplug import StoredAs, Types, errors, logged
 from raftplug._machine.adapters import attached
+from raftplug._old_data.earlier_types import earlier_types
 from raftplug.testing import ThreeNodes, emitted
 from raftplug.testing.kits.calls import example_call
 from raftplug.testing.kits.sources import watched
-from raftplug.typed.earlier_types import earlier_types
 from raftplug.typed.kinds import is_frozen_attrs
 from raftplug.typed.stored import standard
 from raftplug.typed.types import Undeclared

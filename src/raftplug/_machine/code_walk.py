@@ -26,8 +26,8 @@ from typing import Any, Final
 
 from raftplug._machine import bytecode
 from raftplug._machine.data_files import data_files
-from raftplug._machine.legacy import data_in_050, release_in_040, roots_of
 from raftplug._machine.surroundings import surroundings
+from raftplug._old_data.libraries import data_in_050, release_in_040, roots_of
 from raftplug._util.libraries import OURS, is_application, is_given, own_packages, package_of
 from raftplug._util.signatures import closure_of, defaults_of
 from raftplug._util.sources import Namespace, Source, Syntax, along, loaded, nested, source_of

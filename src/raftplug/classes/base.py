@@ -16,8 +16,9 @@ from functools import cache, wraps
 from typing import Any, ClassVar, TypeVar
 
 from raftplug._machine.adapters import HOOK
+from raftplug._old_data.nested import APART
 from raftplug._util import reloads
-from raftplug.classes import definition, legacy, local, scratch
+from raftplug.classes import definition, local, scratch
 from raftplug.classes.ambient import isolated_read, note_import
 from raftplug.classes.calls import MARK
 from raftplug.classes.decorators import as_method, refuse_cache
@@ -84,7 +85,7 @@ class _Meta(ABCMeta):
             kind = reloads.with_patches(kind)
         machine = ReplicatedMachine.around(kind, args, kwargs)
         if outer is not None:
-            machine.nesting.follow(legacy.APART)
+            machine.nesting.follow(APART)
         return machine.subject  # type: ignore[no-any-return]
 
     @property

@@ -14,5 +14,4 @@ exceptions.py     carries declared exceptions from the state machine to the call
 machine.py        the adapter for a `StateMachine` that declares `Types`
 client.py         `TypedClient`, the caller's side
 earlier.py        decodes values that were stored before their classes were edited
-earlier_types.py  the subset of `Types` that every release of raftplug can read
 """

@@ -99,13 +99,13 @@ def test_propose_and_read_commands_convert_json_arguments_to_the_annotated_types
         assert json.loads(run("read", '{"key": "k", "call": ["echo", "2030-01-31"]}').stdout) == ["2030-01-31"]
 
 
-@pytest.mark.parametrize("value", [1.5, 8, "a", True, None, [1], {"a": [1.5]}])
+@pytest.mark.parametrize("value", [1.5, 8, "a", True, [1], {"a": [1.5]}])
 def test_argument_conversion_error_suggests_a_json_type_tag_that_skips_the_conversion(value):
     machine = Driven(Book).machine
-    (answer,) = machine.query({calls.CONVERT: [json.dumps(["strict", value])]})[calls.CONVERTED]
+    (answer,) = machine.query({calls.CONVERT: [json.dumps(["echo", value])]})[calls.CONVERTED]
     tagged = re.search("write (.*)", answer["error"])[1].replace("VALUE", json.dumps(value))
-    (answer,) = machine.query({calls.CONVERT: [f'["strict", {tagged}]']})[calls.CONVERTED]
-    assert repr(codec.decode(answer["request"])) == repr(["strict", value])
+    (answer,) = machine.query({calls.CONVERT: [f'["echo", {tagged}]']})[calls.CONVERTED]
+    assert repr(codec.decode(answer["request"])) == repr(["echo", value])
 
 
 @pytest.mark.parametrize(

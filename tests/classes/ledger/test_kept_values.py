@@ -9,7 +9,8 @@ import pytest
 import raftplug
 from raftplug import codec, errors
 from raftplug._machine.adapters import attached
-from raftplug.classes import calls, legacy
+from raftplug._old_data.schema_entries import split_description
+from raftplug.classes import calls
 from raftplug.classes.evolution.schemas import ClassSchema
 from raftplug.testing import VirtualCluster
 from raftplug.typed.earlier import tolerant
@@ -284,7 +285,7 @@ def test_schema_includes_the_defaults_of_a_nested_object_even_before_the_first_s
     machine = attached(Office())
     machine.effects_for(False)  # As at a node's start, before the log is read.
     shape = ClassSchema.decode(machine.own_schema())
-    assert b"rate" in legacy.split_description(shape)[1]
+    assert b"rate" in split_description(shape)[1]
     assert "cannot be logged" not in caplog.text
 
 

@@ -9,7 +9,7 @@ import inspect
 import json
 from contextlib import suppress
 from decimal import Decimal
-from typing import Any, Final, Literal, NamedTuple, is_typeddict
+from typing import Any, Final, Literal, is_typeddict
 
 from raftplug import codec
 from raftplug.classes import calls
@@ -25,13 +25,6 @@ _TAG_NAMES: Final = {"Decimal": "float", "NoneType": "none"}  # Tag names that d
 _LIKE_JSON: Final = (str, int, float, bool, list, tuple, set, frozenset, dict, Literal)
 
 
-class _Misfit(NamedTuple):
-    """An argument that does not match its annotation, and is sent unconverted."""
-
-    reason: str
-    refusal: str  # Release 0.7.0's commands cannot warn, so they reject the argument with this message.
-
-
 def converted_requests(kind: type, texts: list[str]) -> dict[str, Any]:
     """Answer the query that asks a node to convert JSON calls, `texts`, to the argument types of the class `kind`."""
     return {calls.CONVERTED: [_answer(kind, text) for text in texts]}
@@ -42,17 +35,17 @@ def _answer(kind: type, text: str) -> dict[str, Any]:
 
     If an argument does not match its annotation and stays unconverted, "misfit" describes the first such argument.
     """
-    misfits: list[_Misfit] = []
+    misfits: list[str] = []
     try:
         request = codec.encode(_converted(kind, json.loads(text, parse_float=Decimal), misfits))
     except (InvalidArgument, InvalidTransition, RecursionError, ArithmeticError) as error:
         return {"error": str(error)}
     if misfits:
-        return {"request": request, "misfit": misfits[0].reason, "error": misfits[0].refusal}
+        return {"request": request, "misfit": misfits[0]}
     return {"request": request}
 
 
-def _converted(kind: type, request: Any, misfits: list[_Misfit]) -> Any:
+def _converted(kind: type, request: Any, misfits: list[str]) -> Any:
     """Return a request, given as parsed JSON, with its arguments converted for the methods of the class `kind`.
 
     Arguments that do not match their annotations are reported in `misfits`.  An invalid call is passed through, for the
@@ -76,7 +69,7 @@ def _converted(kind: type, request: Any, misfits: list[_Misfit]) -> Any:
 
 
 def _arguments(
-    kind: type, name: str, args: list[Any], kwargs: dict[str, Any], misfits: list[_Misfit]
+    kind: type, name: str, args: list[Any], kwargs: dict[str, Any], misfits: list[str]
 ) -> tuple[list[Any], dict[str, Any]]:
     """Convert the JSON arguments of a call of `kind`'s method `name`, and return them encoded as (args, kwargs).
 
@@ -106,11 +99,10 @@ def _arguments(
                     value = tolerant.convert(given, place)
                 except InvalidArgument as lasting:
                     raise InvalidArgument(_refusal(lasting, given, parameter.name)) from None
-                misfits.append(_Misfit(str(error), _refusal(error, given, parameter.name)))
+                misfits.append(str(error))
                 return definition.types.encode(value)
         if place.annotation not in (UNKNOWN, Any, dict, list):
-            reason = f"{place.path} is nested more than {DEEPEST} levels deep"
-            misfits.append(_Misfit(reason, reason))
+            misfits.append(f"{place.path} is nested more than {DEEPEST} levels deep")
         return _plain(given)
 
     positional = [encoded(given, parameter) for given, parameter in zip(args, by_position, strict=False)]

@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from raftplug._machine.legacy import is_own_in_040, is_own_in_050, roots_of
+from raftplug._old_data.libraries import is_own_in_040, is_own_in_050, roots_of
 from raftplug._util.libraries import is_application
 from raftplug._util.sources import Namespace, loaded
 from raftplug.classes.scan.scan import Scan
