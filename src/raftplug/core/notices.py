@@ -22,7 +22,8 @@ class Notices:
     """Briefly holds back commit index notices, since the next append would carry the commit index anyway.
 
     The delay affects only stale reads on followers.  A linearizable read on a follower starts a heartbeat round, which
-    delivers the commit index.  Event loop thread only.
+    delivers the commit index.  It can also *defer* an append that no quorum needs, until the next one for that peer.
+    Event loop thread only.
 
     Args:
         heartbeat_us: the heartbeat interval.  A notice is held for at most a twentieth of it.
@@ -36,6 +37,7 @@ class Notices:
     due_at: cython.longlong = cython.declare(cython.longlong, visibility="readonly")
     _wait_us: cython.longlong
     _send: Any
+    _deferred: dict[Any, Any]
     waiting: dict[Any, Any] = cython.declare(dict, visibility="readonly")
 
     def __init__(self, heartbeat_us: cython.longlong, send: Callable[[Any, int, bytes], None]) -> None:
@@ -43,6 +45,7 @@ class Notices:
         self._wait_us = heartbeat_us // _A_HEARTBEAT
         self._send = send
         self.waiting = {}
+        self._deferred = {}
 
     def __reduce__(self) -> Any:
         raise refusals.copied(self)
@@ -54,14 +57,27 @@ class Notices:
         self.due_at = min(self.due_at, now + self._wait_us)
 
     @cython.ccall
+    def defer(self, message: Message, now: cython.longlong) -> None:
+        """Hold back an append with entries, which is sent ahead of the peer's next APPEND.  Call `overtake` first."""
+        self._deferred[message.peer] = message
+        self.due_at = min(self.due_at, now + self._wait_us)
+
+    @cython.ccall
     def overtake(self, peer: object) -> None:
-        """Drop the held notice for `peer`, because another APPEND is about to deliver the commit index."""
-        if self.waiting and self.waiting.pop(peer, None) is not None and not self.waiting:
+        """Before another APPEND goes to `peer`, send its deferred append, and drop its notice, which is redundant."""
+        if self.due_at == NEVER:
+            return
+        self.waiting.pop(peer, None)
+        message = self._deferred.pop(peer, None)
+        if message is not None:
+            self._send(peer, message.kind, message.encode())
+        if not (self.waiting or self._deferred):
             self.due_at = NEVER
 
     def send(self) -> None:
-        """Send all held notices."""
-        for peer, message in self.waiting.items():
-            self._send(peer, message.kind, message.encode())
-        self.waiting.clear()
+        """Send all deferred appends and held notices."""
+        for held in (self._deferred, self.waiting):
+            for peer, message in held.items():
+                self._send(peer, message.kind, message.encode())
+            held.clear()
         self.due_at = NEVER
