@@ -16,10 +16,11 @@ It prints, over all restarts:
     terms             the increase of the term: one for each leader that handed over
 
 With `--records N` the state machine is a `Replicated` class with N records, and only /readyz paces the restarts.  Each
-round rolls out an edit that changes every write's outcome, the same code again, `strict_outcomes`, and its reset:
+round rolls out an edit that changes every write's outcome, the same code again, `strict_outcomes` off, and its
+reset:
 
     edit_ms, same_ms      the longest time without an acknowledged write, in each rollout and the second after it
-    strict_us, same_us    the median latency of a lone write afterwards
+    same_us, vouched_us   the median latency of a lone write afterwards
     copies                how often a replica copied a state
 
 With `--records N --migrate`, each round rolls out a version whose `migrate` converts every record to another unit:
@@ -183,7 +184,7 @@ def measure(rounds: int, writers: int, directory: Path) -> dict[str, Any]:
     }
 
 
-def start_ledger(cluster: NodeProcesses, id: str, amount: int, is_strict: bool = False, migrates: bool = False) -> str:
+def start_ledger(cluster: NodeProcesses, id: str, amount: int, is_strict: bool = True, migrates: bool = False) -> str:
     """Start a node whose deposits add that amount, and return its URL.  If it `migrates`, that is also its version."""
     site = cluster.directory / f"site-{amount}"
     if not (info := site / "ledger-1.dist-info").exists():
@@ -216,13 +217,13 @@ def edits(rounds: int, writers: int, directory: Path, records: int) -> dict[str,
         for url in [start_ledger(nodes, id, 1) for id in IDS]:
             wait_until_ready(nodes, url)
         nodes.client.propose(["fill", records], PATIENCE_S)
-        for amount, kind in itertools.product(range(2, rounds + 2), ("edit", "same", "strict", "reset")):
+        for amount, kind in itertools.product(range(2, rounds + 2), ("edit", "same", "vouched", "reset")):
             since, load = time.monotonic(), Load(nodes.client, writers, DEPOSIT)
             try:
                 for id in IDS:
                     if code := nodes.nodes[id].end(signal.SIGTERM):
                         raise click.ClickException(f"{id} ended with {code}")
-                    wait_until_ready(nodes, start_ledger(nodes, id, amount, kind == "strict"))
+                    wait_until_ready(nodes, start_ledger(nodes, id, amount, kind != "vouched"))
                 time.sleep(1)
             finally:
                 load.end()

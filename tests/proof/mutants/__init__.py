@@ -33,6 +33,7 @@ from mutants import (
     snapshots,
     status,
     storage,
+    strict,
     time,
     transactions,
     upgrades,

@@ -53,7 +53,7 @@ MUTANTS = tuple(
             "guard: strict code has a grant",
             VERIFIER,
             "Verifier.refuses_grants",
-            "self._context.settings.strict_outcomes or ",
+            "self.is_strict() or ",
             "",
             "random-strict",
         ),

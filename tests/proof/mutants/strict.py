@@ -1,0 +1,96 @@
+"""Mutants of sealing before answering, and of skipping a call that exhausts the stack."""
+
+from mutants.mutant import Mutant
+
+VERIFIER, ROUTINE = "replica/agreement/verifier.py", "replica/agreement/routine.py"
+FAILURE, THROTTLE = "replica/failure.py", "replica/leader/throttle.py"
+_STRICT = "tests/replica/agreement/test_strict.py::test_"
+_CALLS = "tests/replica/test_exhausting_calls.py::test_"
+FAILOVER = (_STRICT + "failover_to_hosts_that_compute_another_outcome_does_not_undo_an_acknowledged_write",)
+DEPOSED = (_CALLS + "deposed_leader_that_has_executed_a_skipped_call_never_shows_its_result",)
+LOOP = (_CALLS + "caller_that_repeats_an_exhausting_call_causes_few_reloads_and_delays_no_other_caller",)
+
+MUTANTS = (
+    Mutant(
+        "strict: application code is trusted",
+        VERIFIER,
+        "Verifier.is_strict",
+        "not self.identity.is_portable",
+        "False",
+        tests=FAILOVER,
+    ),
+    Mutant(
+        "strict: a part without a value is trusted",
+        "_machine/identity.py",
+        "Identity.is_portable",
+        " and self.used <= self._parts.keys()",
+        "",
+        tests=(_STRICT + "stable_machine_waits_for_seals_from_the_first_use_of_a_part_without_a_value",),
+    ),
+    Mutant(
+        "strict: other results are tolerated without a digest",
+        VERIFIER,
+        "Verifier._matches",
+        " or is_unconfirmed",
+        "",
+        tests=FAILOVER,
+    ),
+    Mutant(
+        "strict: a new leader waits for the failed one",
+        "replica/agreement/sealer.py",
+        "Sealer._has_heard_all",
+        "if may_hurry and",
+        "if False and",
+        tests=(_STRICT + "new_leader_does_not_wait_for_a_report_from_the_failed_one",),
+    ),
+    Mutant(
+        "routine: a seal is believed",
+        ROUTINE,
+        "Routine._match",
+        " or own_results != results or own_digest != digest",
+        " or (own_orders := orders) is None",
+        tests=(_STRICT + "follower_that_matches_several_seals_at_once_notices_a_difference_in_any_of_them",),
+    ),
+    Mutant(
+        "skip: the leader keeps half of the call",
+        FAILURE,
+        "Failure._resume",
+        "self._execution.rewind()",
+        "pass",
+        tests=(_CALLS + "exhausting_call_fails_with_its_cause_and_changes_nothing",),
+    ),
+    Mutant(
+        "skip: a sealed call is skipped",
+        FAILURE,
+        "Failure._recovers",
+        "first <= verifier.sealed_by(self._raft.applicable())",
+        "False",
+        tests=(_CALLS + "acknowledged_call_stays_on_followers_whose_stack_it_exhausts",),
+    ),
+    Mutant(
+        "skip: beside an earlier release",
+        FAILURE,
+        "Failure._recovers",
+        "not has_rule or ",
+        "",
+        tests=(_CALLS + "exhausting_call_is_not_skipped_while_a_member_runs_an_earlier_release",),
+    ),
+    Mutant(
+        "skip: a former leader keeps the skipped call",
+        "replica/skips.py",
+        "Skips.overruled",
+        "verdict == SKIP and",
+        "False and",
+        tests=DEPOSED,
+    ),
+    Mutant(
+        "skip: the leader has no snapshot to reload",
+        VERIFIER,
+        "Verifier._limit",
+        "self._compaction.keep(1)",
+        "pass",
+        tests=(_CALLS + "leader_takes_a_snapshot_before_the_first_write_only",),
+    ),
+    Mutant("throttle: the same call", THROTTLE, "Throttle.refusal", "skip.digest == digest", "False", tests=LOOP),
+    Mutant("throttle: the same session", THROTTLE, "Throttle.refusal", "skip.is_repeated and", "False and", tests=LOOP),
+)
