@@ -69,6 +69,7 @@ AREAS: dict[str, tuple[Mutant, ...]] = {
     "snapshots": snapshots.MUTANTS,
     "status": status.MUTANTS,
     "storage": storage.MUTANTS,
+    "strict": strict.MUTANTS,
     "directory": directory.MUTANTS,
     "time": time.MUTANTS,
     "transactions": transactions.MUTANTS,
