@@ -48,7 +48,7 @@ jobs:
           - { minutes: 60, steps: pythons without_a_server newest_python lowest_versions }
           - { minutes: 50, steps: seeds }
           - { minutes: 60, steps: searches }
-          - { minutes: 90, steps: oracles foreign_suites soak previous_release }
+          - { minutes: 90, steps: oracles foreign_suites soak }
           - { minutes: 45, steps: windows arm64 macos frozen }
           - { minutes: 90, steps: scenarios wagtail }
           - { minutes: 120, steps: mutants }

@@ -157,10 +157,14 @@ def test_entry_skipped_on_0_9_2_stays_skipped_after_upgrade_catch_up_and_restore
 
 
 def test_killed_node_can_roll_back_past_an_unknown_time_zone_only_after_a_graceful_shutdown(tmp_path):
-    """These are the steps in docs/upgrading.md."""
+    """These are the steps in docs/upgrading.md.  n3 is never upgraded, so the group keeps the old protocol."""
     with Releases(PROFILE, tmp_path) as cluster:
-        cluster.run("new", *PEERS)
+        cluster.run("old", *PEERS)
         cluster.client.propose(["keep", 1], timeout=TIMEOUT_S)
+        cluster.check_agreement()
+        for id in PEERS:
+            assert cluster.nodes.pop(id).end(signal.SIGTERM) == 0
+        cluster.run("new", "n1", "n2")
         with pytest.raises(TransitionFailed, match="no such time zone"):
             cluster.client.propose(ZONE_CALL, timeout=TIMEOUT_S)
         cluster.check_agreement()
@@ -170,7 +174,7 @@ def test_killed_node_can_roll_back_past_an_unknown_time_zone_only_after_a_gracef
         assert "it stopped at entry" in cluster.log("n1")
 
         cluster.run("new", "n1")
-        for id in PEERS:
+        for id in ("n1", "n2"):
             cluster.check_agreement()
             assert cluster.nodes.pop(id).end(signal.SIGTERM) == 0
             cluster.run("old", id)
