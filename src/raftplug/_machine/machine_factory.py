@@ -1,8 +1,8 @@
 """Imports and calls state machine factories, passing `node_id`, `group`, `directory` or `options` if they ask.
 
 A factory *asks* for these arguments by having at least one of them as a parameter without a default.  Any other factory
-is called without arguments, as in earlier releases: its defaults apply, and raftplug does not call a `close` method of
-the state machine that it returns.
+is called without arguments: its defaults apply, and raftplug does not call a `close` method of the state machine that
+it returns.
 """
 
 from __future__ import annotations

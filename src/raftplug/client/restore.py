@@ -308,7 +308,6 @@ def restored_cluster(group: str, voters: Sequence[Id], snapshot: StoredSnapshot)
     backup give a different address, and therefore a separate cluster.
     """
     members = sorted(voters, key=lambda peer: (isinstance(peer, str), peer))
-    # Releases before 0.2.0 have no epochs (fencing token offsets), and so restore a different state from the same
-    # backup.  Hashing HAS_EPOCHS gives a different address from theirs, so that the two never form one cluster.
+    # Data directories store this address, and hosts may restore with different releases, so the input must not change.
     data = msgpack.packb([group, members, snapshot.digest, HAS_EPOCHS])
     return hashlib.blake2b(data, digest_size=16, person=b"raftplug restore").digest()

@@ -218,7 +218,7 @@ class Startup:
             if passed_s >= announce_at_s:
                 announce_at_s = passed_s + _ANNOUNCE_S
                 loop.announce(now_us())
-        _logger.error("nodes of a rival cluster still run, perhaps of a release up to 0.3.0: stop them")
+        _logger.error("nodes of a rival cluster still run: stop them")
 
     def _make_loop(self, cluster: Cluster) -> NodeLoop:
         """Create an event loop that runs on real threads, and configure its components from the node's arguments."""

@@ -26,7 +26,7 @@ def report_keys(keys: Sequence[Key]) -> list[KeyReport]:
 
 
 def keys_in(fields: Mapping[str, Any]) -> list[KeyReport] | None:
-    """Parse the "keys" field.  Return None if it is invalid or missing; releases up to 0.6.0 do not send it."""
+    """Parse the "keys" field.  Return None if it is invalid or missing."""
     if not isinstance(fields.get("keys"), list):
         return None
     keys = []

@@ -147,7 +147,7 @@ class Single(Workload):
 
 class Keyed(Single):
     options: ClassVar = {"cache_objects": 2}
-    newer_bounds: ClassVar = {"raftplug.classes.timer_budget.OBJECT_BYTES": 1500}
+    bounds: ClassVar = {"raftplug.classes.timer_budget.OBJECT_BYTES": 1500}
 
     @staticmethod
     def machine():

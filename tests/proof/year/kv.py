@@ -61,7 +61,7 @@ class Kv(Workload):
         for _ in range(SPARE_DICTS + 1):
             user = DistributedDict(self.world.client, f"{self.world.new_name():_<1000}/", TIMEOUT_S)
             user["theme"] = "dark"
-            getattr(user, "drop", user.clear)()  # Releases up to 0.6.0 cannot delete a dict.
+            user.drop()
         self.world.reach("kv: empty dicts")
         assert b"flags/" in Catalog(self.kv).dicts(), (
             f"a dict in use must stay in the catalog, but flags/ is not in {Catalog(self.kv).dicts()}"

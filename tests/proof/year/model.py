@@ -6,22 +6,11 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
-import raftplug
-from raftplug.errors import OutcomeUnknown, TransitionFailed
+from raftplug import was_executed
+from raftplug.errors import TransitionFailed
 
-IS_EARLIER_RELEASE = not hasattr(raftplug, "was_executed")
-"""The search also runs on 0.6.0, to show that it finds the faults of that release."""
 SLACK_S = 5
 """Allows for the duration of the calls that set a deadline and check it."""
-
-
-def was_executed(error: BaseException) -> bool | None:
-    """Return what an error says about its call.  In releases up to 0.6.0, only its class tells."""
-    if not IS_EARLIER_RELEASE:
-        return raftplug.was_executed(error)
-    if isinstance(error, OutcomeUnknown) or isinstance(error.__cause__, OutcomeUnknown):
-        return None
-    return getattr(error, "executed", False)
 
 
 def _is_result(error: BaseException) -> bool:

@@ -50,10 +50,7 @@ class Primitives(Workload):
         for _ in range(5):
             counter = Counter(self.world.client, self.long_name())
             assert counter.add(1) == 1, f"a new counter must start at 0, but {counter.name} did not"
-            if hasattr(counter, "delete"):
-                counter.delete()
-            else:  # All that releases up to 0.6.0 offer.
-                counter.add(-1)
+            counter.delete()
         self.total += 1
         assert Counter(self.world.client, "total").add(1) == self.total, (
             f"the counter `total` must count every addition, {self.total} so far"

@@ -29,8 +29,8 @@ class Queues(Workload):
         "raftplug_queue.machine.queue.MAX_TUBES": TUBES,
         "raftplug_queue.machine.queue._SPARE_NAMES": 2,
         "raftplug_queue.machine.holders.MAX_LINKS": 8,
+        "raftplug_queue.machine.receipts.MAX_BYTES": 300,  # One sender's.
     }
-    newer_bounds: ClassVar = {"raftplug_queue.machine.receipts.MAX_BYTES": 300}  # One sender's.
     outage_errors = (*Workload.outage_errors, OperationalError)
     app = None
     has_published = False

@@ -19,14 +19,12 @@ class Workload(abc.ABC):
         machine, options: as for `VirtualCluster`.
         quota: the setting `max_state_bytes`.
         bounds: small values for constants of the product, by their dotted names.
-        newer_bounds: those that release 0.6.0 lacks.
         outage_errors, size_errors: what a call may raise in an outage, and if its data does not fit.
     """
 
     options = None
     quota = 16 << 10
     bounds: ClassVar = {}
-    newer_bounds: ClassVar = {}
     outage_errors = (ClusterError, SessionExpired)
     size_errors = (QuotaExceeded, TooLarge)
 

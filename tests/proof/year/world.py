@@ -12,9 +12,9 @@ from collections import Counter
 from types import SimpleNamespace
 from unittest import mock
 
-from raftplug import Client, Settings
+from raftplug import Client, Settings, was_executed
 from raftplug.testing import VirtualCluster
-from year.model import IS_EARLIER_RELEASE, Deadline, Effects, was_executed
+from year.model import Deadline, Effects
 
 HOUR = 3600
 DAY = 24 * HOUR
@@ -33,9 +33,8 @@ SETTINGS = {
     "min_free_disk_bytes": 0,
     "heartbeat_ms": 250,
     "election_timeout_ms": 1000,
+    "scrub_interval_ms": 0,
 }
-if not IS_EARLIER_RELEASE:
-    SETTINGS["scrub_interval_ms"] = 0
 _logger = logging.getLogger("search")
 
 
@@ -209,8 +208,6 @@ def open_world(workload, seed, root):
     settings = Settings(**SETTINGS, max_state_bytes=workload.quota)
     entropy = random.Random(f"entropy {seed}")  # Nonces seed the election timers, so with this a run repeats.
     patches = {"os.urandom": entropy.randbytes, "random._urandom": entropy.randbytes, "tempfile.tempdir": str(root)}
-    if not IS_EARLIER_RELEASE:
-        patches |= workload.newer_bounds
     with contextlib.ExitStack() as stack:
         for name, value in (patches | workload.bounds).items():
             stack.enter_context(mock.patch(name, value))

@@ -13,7 +13,7 @@ locations, and a node that returns to one resumes its history there as if it had
 
 The file is one JSON list: `[cluster id, last location, its history, refused locations, *earlier]`.  Each earlier item
 is `[location, history]`, oldest first.  If there are refusals, a final string lists their `Remedy` names, separated by
-spaces.  Releases up to 0.6.0 ignore that string.
+spaces.
 """
 
 from __future__ import annotations

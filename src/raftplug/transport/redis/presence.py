@@ -48,7 +48,7 @@ _logger = logging.getLogger("raftplug")
 # The time that a peer gets to replace a killed connection.  Twice the time to connect is used if that is longer.
 _GRACE_S: Final = 0.025
 # After subscribing or a membership change, all members are checked at these delays.  Members subscribe at different
-# times, and old releases never subscribe.
+# times.
 _SEARCHES_S: Final = (0.0, 0.1, 0.3, 1.0, 3.0, 10.0)
 # A *review* checks the subscriptions of all peers, and tests whether the server has room for more connections.
 _FIRST_REVIEW_S: Final = 1.0  # By then, required connections lost at the same time have reconnected or been refused.
