@@ -4,7 +4,6 @@ An unknown zone causes an OSError only where the package tzdata is installed.  T
 """
 
 import errno
-import re
 import sys
 import zoneinfo
 from contextlib import contextmanager
@@ -20,7 +19,6 @@ from raftplug.errors import InvalidTransition, LocalFailure, TransitionFailed
 from raftplug.replica.apply import results
 from raftplug.testing import VirtualCluster
 from support.carts import Driven
-from support.pages import DOCS
 from support.profiles import NANOSECONDS, UNKNOWN_ZONE, Profile
 
 BAD_CALLS = {
@@ -209,12 +207,46 @@ def test_oserror_not_caused_by_an_invalid_time_zone_or_timestamp_stops_the_repli
         failure_of(*call)
 
 
-@pytest.mark.parametrize("name", [UNKNOWN_ZONE, "Canada", "x" * 300, "x/" * 3000 + "y", "zone.tab", "", ["UTC"]])
-def test_validation_example_in_the_manual_rejects_every_unknown_time_zone(name, tmp_path, monkeypatch):
-    (source,) = re.findall(r"(?s)```python\n([^`]*available_timezones.*?)```", (DOCS / "replicated.md").read_text())
-    (tmp_path / "validating_profile.py").write_text(source)
-    monkeypatch.syspath_prepend(tmp_path)
-    monkeypatch.delitem(sys.modules, "validating_profile", raising=False)
-    profile = Driven(__import__("validating_profile").Profile)
-    assert failure_of(profile.call, "ann", "move_to", name)[0] == "ValueError"
-    assert profile.call("ann", "move_to", "Asia/Shanghai") is None
+BAD_NAMES = {
+    "folder": "Canada",
+    "inner folder": "America/Argentina",
+    "long name": "x" * 300,
+    "long in bytes": "Asia/" + "\N{CLOCK FACE ONE OCLOCK}" * 70,
+    "many slashes": "x/" * 3000 + "y",
+}
+
+
+@pytest.mark.parametrize("name", BAD_NAMES.values(), ids=BAD_NAMES)
+@pytest.mark.parametrize("method", ["move_to", "move_checked", "keep"])
+def test_folder_or_overlong_zone_name_gives_the_same_error_with_and_without_tzdata(method, name, directory):
+    argument = {"~object": ["ZoneInfo", {"~value": name}]} if method == "keep" else name
+    profile = Driven(Profile, directory)
+    with without_tzdata():
+        expected = failure_of(profile.call, "ann", method, argument)
+    failure = failure_of(profile.call, "ann", method, argument)
+    if method != "move_checked":  # That method catches only ZoneInfoNotFoundError.
+        assert failure == expected
+    assert "tzdata" not in failure[1]
+
+
+@pytest.mark.parametrize("name", BAD_NAMES.values(), ids=BAD_NAMES)
+def test_folder_or_overlong_zone_name_fails_only_its_call_and_its_retry_gets_the_same_error(name):
+    with VirtualCluster(Profile) as cluster:
+        profile = raftplug.proxy(Profile, cluster.client)
+        for _ in range(2):
+            with pytest.raises(TransitionFailed, match="No time zone found") as raised:
+                raftplug.idempotent(profile, "request-1").move_to(name)
+            assert raised.value.kind == "ZoneInfoNotFoundError"
+        with pytest.raises(TransitionFailed, match="time zone"):
+            cluster.client.propose(["keep", {"~datetime": ["2030-01-01T00:00:00+08:00", 0, name, None]}])
+        assert cluster.client.propose(["keep", 1]) == 1
+        assert [node.failure for node in cluster.nodes.values()] == [None] * 3
+
+
+def test_folder_as_a_zone_in_a_timer_fails_only_that_timer_and_stores_no_local_path():
+    with VirtualCluster(Profile) as cluster:
+        profile = raftplug.proxy(Profile, cluster.client)
+        profile.later("move_to", "Canada")
+        cluster.sleep(3)
+        (timer,) = raftplug.outbox(profile).failed_timers()
+        assert timer.error == "ZoneInfoNotFoundError: 'No time zone found with key Canada'"

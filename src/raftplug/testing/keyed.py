@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any, TypeVar, cast
 
 from raftplug import codec
-from raftplug._machine.failures import describe, stops_call
+from raftplug._machine.failures import describe, portable, stops_call
 from raftplug._machine.state_machine import Wait
 from raftplug._util.foreign import text_of, type_name
 from raftplug.classes import local
@@ -48,7 +48,8 @@ def _done(failed: type[TransitionFailed | QueryFailed], execute: Callable[[Any],
     except Exception as raised:
         if stops_call(raised):
             raise
-        raise describe(cast("Any", failed)(type_name(raised), text_of(raised)), raised) from None
+        reported = portable(raised)
+        raise describe(cast("Any", failed)(type_name(reported), text_of(reported)), reported) from None
     future.set_result(answer.answer if isinstance(answer, Wait) else answer)
     return future
 

@@ -17,7 +17,7 @@ from functools import lru_cache, partial
 from importlib import import_module
 from typing import Any, Final, Generic, TypeVar
 
-from raftplug._machine.failures import bad_time_in, stops_call
+from raftplug._machine.failures import bad_time_in, portable, stops_call
 from raftplug._util.foreign import SECRET, described, is_interrupt, type_name
 from raftplug.arguments import warn_if_one_value
 from raftplug.errors import InvalidArgument, InvalidTransition
@@ -94,7 +94,7 @@ class StoredAs(Generic[T]):
         except Exception as raised:
             if stops_call(raised) or is_interrupt(raised):
                 raise
-            cause = type_name(raised) if self._field == SECRET else described(raised)
+            cause = type_name(portable(raised)) if self._field == SECRET else described(portable(raised))
             bad_time = bad_time_in(raised)  # It stays in the chain, since it stops a replica that loads stored data.
         # Raise outside the handler, so that the original exception, which may quote a secret, is not chained.
         raise InvalidTransition(f"cannot {verb} this {self._kind.__name__}: {cause}") from bad_time

@@ -55,4 +55,24 @@ MUTANTS = (
         "",
         tests=(TESTS + "node_stops_when_its_last_working_group_fails",),
     ),
+    Mutant(
+        "a folder as a time zone stops the replica",
+        "_machine/failures.py",
+        "_oserror_of_bad_time",
+        "if _unloadable_zone(error) is not None:",
+        "if False:",
+        tests=(
+            "tests/classes/test_bad_times.py::test_folder_as_a_zone_in_a_timer_fails_only_that_timer_and_stores_no_local_path",
+        ),
+    ),
+    Mutant(
+        "a folder as a time zone fails differently on each host",
+        "_machine/failures.py",
+        "portable",
+        "if key is None:",
+        "if True:",
+        tests=(
+            "tests/classes/test_bad_times.py::test_folder_or_overlong_zone_name_gives_the_same_error_with_and_without_tzdata",
+        ),
+    ),
 )
