@@ -18,6 +18,7 @@ import pytest
 
 from raftplug import Cluster, Replica, Snapshot, StateMachine, TransitionAbandonedReason, TransitionState, Types
 from raftplug._base.ids import names_digest
+from raftplug.errors import WrongDirectory
 from raftplug.replica import little_raft
 from raftplug.storage.records import MemoryStorage
 from raftplug.testing.clock import VirtualClock
@@ -215,6 +216,41 @@ def test_on_a_stable_network_every_replica_applies_each_transition_once_in_order
         assert machine.in_state(TransitionState.Applied) == [0, 1, 2, 3, 4]
     assert group.machines[leader].in_state(TransitionState.Queued) == [1, 2, 3, 4]
     assert group.machines[leader].in_state(TransitionState.Committed) == [0, 1, 2, 3, 4]
+
+
+@pytest.mark.parametrize("is_leader_cut_off", [False, True])
+def test_replica_restarted_without_storage_is_refused_by_each_replica_that_knew_it(
+    start: Callable[..., Group], core: Any, is_leader_cut_off: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    group = start()
+    leader = group.leader()
+    restarted, other = sorted(group.replicas.keys() - {leader})
+    group.submit(leader, {"delta": 5, "id": 1})
+    group.machines[restarted].wait_for(lambda: group.machines[restarted].value == 5, "the sum 5")
+    group.links[restarted].halt = lambda: True
+    group.clock.sleep(0.2)
+    if is_leader_cut_off:
+        group.network.cut.add(leader)
+
+    machine, link, wake_ups = Calculator(), Link(restarted, group.network), group.network.wake_ups[restarted]
+    deadline_us = group.clock.now_us() + 5_000_000
+    link.halt = lambda: group.clock.now_us() > deadline_us
+    replica = Replica(restarted, [leader, other], link, machine, 1, NOOP, 0.05, (0.25, 0.45), core=core)
+    with pytest.raises(WrongDirectory, match=f"{restarted} was restarted without its storage"):
+        replica.start(wake_ups, wake_ups)
+    assert f"replica {other} refuses replica {restarted}" in caplog.text or not is_leader_cut_off
+
+    group.network.cut.clear()
+    group.clock.sleep(2)
+    group.submit(group.leader(), {"delta": 1, "id": 2})
+    group.machines[other].wait_for(lambda: group.machines[other].value == 6, "the sum 6")
+
+
+def test_followers_that_exchange_no_raft_messages_get_to_know_each_other(start: Callable[..., Group]) -> None:
+    group = start(drop=0.3)
+    group.clock.sleep(2)
+    for replica in group.replicas.values():
+        assert None not in replica._acquaintances._storage_ids.values()
 
 
 def test_on_a_lossy_shuffled_network_every_replica_reaches_the_same_sums(start: Callable[..., Group]) -> None:

@@ -28,6 +28,7 @@ from raftplug._machine.adapters import driven
 from raftplug._util.foreign import described, is_interrupt, short, type_name
 from raftplug.arguments import finite, whole
 from raftplug.errors import InvalidArgument, InvalidTransition, MachineFailed, MalformedMessage, Overloaded
+from raftplug.replica.acquaintances import Acquaintances
 from raftplug.replica.assembly import make_driver
 from raftplug.replica.environment import Environment, NodeView
 from raftplug.storage.interface import Storage
@@ -56,7 +57,7 @@ class Replica:
             election timeout.
         election_timeout_range: the (min, max) election timeout, in seconds; must be longer than `heartbeat_timeout`.
         storage: where the term, vote, log and snapshots are stored.  By default they are kept in memory, and the
-            replica must never be restarted.
+            replica cannot be restarted: the running replicas that knew it refuse it.
 
     Raises:
         InvalidArgument: an argument is invalid.
@@ -129,6 +130,7 @@ class Replica:
             noop_transition=noop_transition,
             core=core,
         )
+        self._acquaintances = Acquaintances(id, members[1:], self._sender, self._send, 1000 * settings.heartbeat_ms)
         if self._driver.initial_write is not None:
             storage.commit([self._driver.initial_write])
         self._leader: Id | None = None
@@ -142,6 +144,9 @@ class Replica:
             recv_msg: put any item on this queue to signal that `Cluster.receive_messages` has messages.
             recv_transition: put any item on this queue to signal that `StateMachine.get_pending_transitions` has
                 transitions.  It may be the same queue as `recv_msg`.
+
+        Raises:
+            WrongDirectory: this replica was restarted without its storage, and another replica has refused it.
         """
         try:
             while not self._cluster.halt():
@@ -157,6 +162,7 @@ class Replica:
         driver.set_time(_now())  # Read the clock after collecting the messages, so that none arrived later than this.
         for data in frames:
             self._receive(data)
+        self._acquaintances.greet(_now())
         self._propose_pending()
         write = driver.turn(_now(), True)
         self._flush()
@@ -220,6 +226,8 @@ class Replica:
             frame = decode_frame(data)
             if frame.target != self._driver.id or frame.cluster_id != self._sender.cluster_id:
                 raise MalformedMessage(f"a frame for {frame.target!r}, or of another cluster")
+            if not self._acquaintances.admits(frame):
+                return
             for item in frame.items:
                 if item.group == self._group and item.kind not in (REQUEST, REPLY):
                     self._driver.receive(frame.source, frame.nonce, item.kind, item.body)
@@ -235,7 +243,10 @@ class Replica:
         """Send the queued messages, batched into one frame for each target."""
         outgoing, self._outgoing = self._outgoing, {}
         for target, items in outgoing.items():
-            self._cluster.send_message(target, self._sender.encode(target, items))
+            self._send(target, items)
+
+    def _send(self, target: Id, items: list[tuple[int, int, bytes]]) -> None:
+        self._cluster.send_message(target, self._sender.encode(target, items))
 
     def _wait(self, recv_msg: queue.SimpleQueue[Any], recv_transition: queue.SimpleQueue[Any]) -> None:
         """Wait for a wake-up on either queue, or for the driver's deadline.

@@ -218,4 +218,24 @@ MUTANTS = (
             "tests/node/trust/test_identity.py::test_outdated_directory_is_refused_even_after_more_restarts_than_one_frame_can_list[python]",
         ),
     ),
+    Mutant(
+        "a Replica without its storage is admitted",
+        "replica/acquaintances.py",
+        "Acquaintances.admits",
+        "self._storage_ids[peer] != frame.directory_id",
+        "False",
+        tests=(
+            "tests/project/test_little_raft.py::test_replica_restarted_without_storage_is_refused_by_each_replica_that_knew_it",
+        ),
+    ),
+    Mutant(
+        "a Replica greets nobody",
+        "replica/acquaintances.py",
+        "Acquaintances.greet",
+        "if storage_id is None:",
+        "if False:",
+        tests=(
+            "tests/project/test_little_raft.py::test_replica_restarted_without_storage_is_refused_by_each_replica_that_knew_it",
+        ),
+    ),
 )
