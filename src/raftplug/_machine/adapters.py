@@ -46,7 +46,10 @@ class Adapter:
 
     Attributes:
         subject: the user's object.
+        guards_state: whether nothing but a logged entry can change the subject's state.
     """
+
+    guards_state = False
 
     def __init__(self, subject: Any) -> None:
         self.subject = subject
@@ -92,6 +95,13 @@ def attached(machine: Any) -> Any:
 def view_of(machine: Any) -> Any:
     """Return the object to pass to a read function, given a state machine or an adapter."""
     return machine.view() if is_adapter(machine) else machine
+
+
+def is_guarded(machine: Any) -> bool:
+    """Return whether a state machine's state is protected from the program's own code, such as its cleanup."""
+    if is_adapter(machine):
+        return machine.guards_state is True
+    return vars(type(machine)).get("_guards_state") is True  # Not inherited: a subclass may keep state of its own.
 
 
 def subject_of(machine: Any) -> Any:

@@ -374,4 +374,12 @@ MUTANTS = (
         "log.bytes_between(log.base_index + 1,",
         "log.bytes_between(1,",
     ),
+    Mutant(
+        "the exit saves a state that was cleaned up",
+        "node/shutdown.py",
+        "Shutdown._save",
+        "not is_guarded(driver.applier.machine)",
+        "False",
+        tests=("tests/node/test_exit.py::test_exit_does_not_save_a_state_that_the_program_has_reset",),
+    ),
 )

@@ -89,4 +89,44 @@ MUTANTS = (
         "False",
         tests=(_SKIPS + "running_follower_that_executed_a_skipped_write_stops_and_drops_the_write_after_a_restart",),
     ),
+    Mutant(
+        "edited code replays without a digest",
+        "replica/agreement/edited_replay.py",
+        "EditedReplay._has_old_change",
+        "index <= self._last_stored or log.term_at(index) < self._first_term",
+        "False",
+        tests=(
+            "tests/replica/agreement/test_edited_replay.py::test_edited_code_is_refused_until_the_old_code_has_saved_a_snapshot",
+        ),
+    ),
+    Mutant(
+        "edited code replays the entries that it missed",
+        "replica/agreement/edited_replay.py",
+        "EditedReplay._has_old_change",
+        " or log.term_at(index) < self._first_term",
+        "",
+        tests=(
+            "tests/replica/agreement/test_edited_replay.py::test_member_that_missed_the_write_does_not_replay_it_for_the_others",
+        ),
+    ),
+    Mutant(
+        "another Python counts as an edit",
+        "_machine/fingerprint.py",
+        "is_edit_of",
+        "return is_same_python and ",
+        "return ",
+        tests=(
+            "tests/replica/agreement/test_edited_replay.py::test_unchanged_code_replays_with_another_python_or_host",
+        ),
+    ),
+    Mutant(
+        "another host counts as an edit",
+        "_machine/fingerprint.py",
+        "is_edit_of",
+        "code.plain()[0] != other.plain()[0]",
+        "code.id != other.id",
+        tests=(
+            "tests/replica/agreement/test_edited_replay.py::test_unchanged_code_replays_with_another_python_or_host",
+        ),
+    ),
 )

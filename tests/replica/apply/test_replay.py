@@ -102,8 +102,8 @@ def test_replay_with_different_outcomes_stops_the_replica_before_any_read_or_sna
 def test_replayed_state_that_differs_from_the_agreed_checksums_is_neither_served_nor_saved(
     core: Any, id: str, edited: Any
 ) -> None:
-    world = added(core, 1, 500, 2)
-    index = world.raft(id).log.find(TRANSITION, 1) + 1
+    world = added(core, 500, 1, 2)
+    index = world.raft(id).log.find(TRANSITION, 1)
     world.until(lambda: world.raft(id).log.kind_at(world.driver(id).applied) == SEAL)
     world.machine, world.settings = edited, Settings(snapshot_entries=1)
     alone(world, id)

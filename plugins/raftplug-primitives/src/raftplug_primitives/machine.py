@@ -185,6 +185,7 @@ class Primitives(StateMachine):
     """Locks, elections, queues, maps and more; docs/internals/requests.md lists the transitions and queries."""
 
     stable_transitions = True
+    _guards_state = True  # No application code has its state, so it is saved even after the program has ended.
     # Version 2 added snapshot layout numbers and streamed snapshots, version 3 staged (multi-part) writes, and
     # version 4 the deletion of counters and queues.
     version = 4

@@ -68,6 +68,7 @@ class WorkQueue(QueueState, StateMachine):
     """
 
     stable_transitions = True
+    _guards_state = True  # No application code has its state, so it is saved even after the program has ended.
     version = 4
 
     def __init__(self) -> None:
