@@ -39,6 +39,7 @@ def client_that_gets(outcome):
     [
         (errors.NotLeader(), False),
         (errors.SessionExpired(), False),
+        (errors.ResultEvicted(), True),
         (errors.Unconfirmed(), None),
         (errors.TooLarge(), False),
         (errors.TooLarge("", executed=True), True),

@@ -30,7 +30,7 @@ from raftplug._base.constants import (
     UNKNOWN,
 )
 from raftplug.core import Future, Sessions, decode_open, decode_transition, encode_open, encode_transition
-from raftplug.errors import InvalidArgument, InvariantViolated, MalformedMessage, SessionExpired
+from raftplug.errors import InvalidArgument, InvariantViolated, MalformedMessage
 from support.world import World
 
 NUMBER = st.integers(0, 2**63 - 1)
@@ -409,7 +409,7 @@ def test_session_table_matches_a_model_under_random_opens_transitions_and_restor
     run_state_machine_as_test(TableAgainstModel, settings=settings(max_examples=150, stateful_step_count=40))
 
 
-def test_retry_in_an_expired_session_raises_session_expired_and_does_not_execute_again(
+def test_retry_in_a_long_idle_named_session_gets_its_result_and_does_not_execute_again(
     core: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sys.modules[Sessions.__module__], "NAMED_SESSION_TIMEOUT_US", 300_000)
@@ -424,7 +424,5 @@ def test_retry_in_an_expired_session_raises_session_expired_and_does_not_execute
 
     assert [world.result(propose()) for _ in range(3)] == [1] * 3
     world.run(400)
-    for _ in range(2):
-        with pytest.raises(SessionExpired):
-            world.result(propose())
+    assert world.result(propose()) == 1
     assert {machine.value for machine in world.machines.values()} == {1}

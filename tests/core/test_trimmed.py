@@ -103,9 +103,8 @@ def test_named_client_that_skips_sequences_keeps_writing_across_client_and_node_
             assert client.propose(["add"], sequence=239) == 121
 
 
-def test_named_sessions_exceed_max_sessions_within_the_byte_limit_and_eviction_is_logged(caplog):
+def test_named_sessions_exceed_max_sessions_within_the_byte_limit():
     with VirtualCluster(Counter, settings=raftplug.Settings(max_sessions=1, max_session_bytes=4096)) as cluster:
-        for name, total in (("first", 1), ("second", 2), ("first", 1), ("third", 3)):
+        for name, total in (("first", 1), ("second", 2), ("first", 1)):
             with raftplug.Client(cluster.url, session=name) as client:
                 assert client.propose(["add"], sequence=1) == total
-    assert "forgets session 'second'" in caplog.text

@@ -193,8 +193,8 @@ def test_erase_lists_the_objects_messages_and_records_that_still_contain_the_tex
 
     report = shop.erase("customers", address)
     assert not report["erased"]
-    assert parts_in(report) == ["idempotency_record", "message", "object", "session"]
-    assert {"dave's move", "erin", "importer"} < {remnant["name"] for remnant in report["remnants"]}
+    assert parts_in(report) == ["idempotency_record", "message", "object"]
+    assert {"dave's move", "erin"} < {remnant["name"] for remnant in report["remnants"]}
 
     outbox = raftplug.outbox(customers)
     outbox.ack(outbox.receive(60))

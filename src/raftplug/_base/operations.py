@@ -28,9 +28,17 @@ class OpenSession(NamedTuple):
 
 
 class CloseSession(NamedTuple):
-    """Close an anonymous session.  Sent to the leader."""
+    """Close an anonymous session, or evict the cached results of a named one.  Sent to the leader."""
 
     session: int
+
+
+class RemoveSessions(NamedTuple):
+    """Remove named sessions, and return how many.  Sent to the leader; `core.session_removal.Removal` has the rules."""
+
+    name: str
+    idle_us: int
+    opened_by: int
 
 
 class ReadIndex(NamedTuple):
@@ -107,6 +115,7 @@ Operation = (
     Propose
     | OpenSession
     | CloseSession
+    | RemoveSessions
     | ReadIndex
     | Ask
     | Await
@@ -123,6 +132,7 @@ _OPERATIONS: Final[dict[str, tuple[type[Operation], tuple[Any, ...]]]] = {
     "propose": (Propose, (int, int, int, bytes)),
     "open": (OpenSession, ((str, NoneType),)),
     "close": (CloseSession, (int,)),
+    "remove": (RemoveSessions, (str, int, int)),
     "index": (ReadIndex, (bool,)),
     "read": (Ask, (bytes, str)),
     "wait": (Await, (bytes, int, int)),

@@ -216,6 +216,7 @@ def _shown(kind: int, payload: bytes) -> tuple[str, Any]:
     from raftplug._base.protocol import FENCES, Protocol, StateLimits
     from raftplug._machine.apply_context import Tick, shape_in
     from raftplug.core import decode_open, decode_transition
+    from raftplug.core.session_removal import Removal
     from raftplug.core.trimmed import Trim
     from raftplug.replica.agreement.entries import Seal
     from raftplug.replica.skips import decision_in
@@ -226,6 +227,8 @@ def _shown(kind: int, payload: bytes) -> tuple[str, Any]:
         if kind == constants.SESSION_OPEN:
             return "session", decode_open(payload)[1] or None
         if kind == constants.SESSION_CLOSE:
+            if (removal := Removal.in_close(payload)) is not None:
+                return "session-remove", removal.name or {"idle_us": removal.idle_us}
             if (trim := Trim.in_close(payload)) is not None:
                 return "session-trim", trim.session
             return "session-close", int.from_bytes(payload, "little")

@@ -23,7 +23,7 @@ from raftplug.cli import INTERRUPTED, options, output
 from raftplug.cli.group_choice import need_of_request
 from raftplug.cli.requests import RequestCommand, parse_request
 from raftplug.cli.typed_calls import TypedCalls
-from raftplug.errors import InvalidArgument, OutcomeUnknown, RaftplugError, TooLarge, TransitionFailed
+from raftplug.errors import InvalidArgument, OutcomeUnknown, RaftplugError, ResultEvicted, TooLarge, TransitionFailed
 
 if TYPE_CHECKING:
     from raftplug.client.client import Client
@@ -303,7 +303,7 @@ class _Load:
             error = OutcomeUnknown("timed out: the transition may have been executed, or may still be")
         self._flying.popleft()
         self._flying_bytes -= size
-        if error is None:
+        if error is None or isinstance(error, ResultEvicted):
             self._acknowledged += 1
         else:
             self._fail(number, error)

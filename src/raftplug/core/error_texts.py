@@ -6,7 +6,15 @@ from typing import Any, Final
 
 from raftplug._base.constants import ENTRY_HEADER_BYTES, LAST_MESSAGE_KIND, LIMIT
 from raftplug._base.ids import Id
-from raftplug.errors import ClusterError, InvalidArgument, InvariantViolated, MalformedBlock, MalformedMessage, TooLarge
+from raftplug.errors import (
+    ClusterError,
+    InvalidArgument,
+    InvariantViolated,
+    MalformedBlock,
+    MalformedMessage,
+    ResultEvicted,
+    TooLarge,
+)
 
 LARGEST_INDEX: Final = LIMIT - 2
 """The highest possible entry index.  The index after it, used as the exclusive end of a range, is still below LIMIT."""
@@ -231,6 +239,14 @@ def result_too_large(size: bytes, executed: bool = True) -> TooLarge:
     many = size.decode("ascii", "replace")
     text = f"{what} has {many} bytes, more than can be delivered: let the state machine give it in parts"
     return TooLarge(text, executed)
+
+
+def result_evicted(session: str | None, sequence: int) -> ResultEvicted:
+    """Return the error for a retried write whose result the group has evicted."""
+    return ResultEvicted(
+        f"sequence {sequence} of session {session!r} was executed once, and is not executed again, but the group has "
+        "evicted its result: continue with the next sequence number. To keep more results, raise max_session_bytes"
+    )
 
 
 def no_state(witness: Id) -> InvalidArgument:

@@ -44,6 +44,16 @@ class Trim(NamedTuple):
         return cls(*_ENTRY.unpack(payload)) if len(payload) == _ENTRY.size else None
 
 
+class Eviction(NamedTuple):
+    """A log entry that makes a named session drop all its cached results, but keep their sequence numbers."""
+
+    session: int
+
+    def encode(self) -> bytes:
+        """Return the payload of the SESSION_CLOSE entry.  The same payload closes an anonymous session."""
+        return self.session.to_bytes(8, "little")
+
+
 class Trimmed:
     """An immutable set of executed sequence numbers, stored as ranges.  Its `len` is the number of ranges.
 

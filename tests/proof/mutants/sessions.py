@@ -440,4 +440,78 @@ MUTANTS = (
         "if False:",
         tests=("tests/client/test_client.py::test_client_does_not_reuse_its_session_id_after_a_cluster_recovery",),
     ),
+    Mutant(
+        "a named session expires at a write",
+        SESSIONS,
+        "Sessions.admit",
+        " and not (found.name and self._keeps_names())",
+        "",
+        tests=("tests/core/test_named_sessions.py::test_named_session_outlasts_any_idle_time",),
+    ),
+    Mutant(
+        "a named session is evicted for room",
+        SESSIONS,
+        "Sessions._evictable",
+        "if self._keeps_names():",
+        "if False:",
+        tests=(
+            "tests/core/test_named_sessions.py::test_open_evicts_anonymous_sessions_before_the_result_of_an_older_named_one",
+        ),
+    ),
+    Mutant(
+        "a new name evicts an old name",
+        SESSIONS,
+        "Sessions.open",
+        "len(self._named) >= self._max_names()",
+        "False",
+        tests=("tests/core/test_named_sessions.py::test_full_table_refuses_only_new_names",),
+    ),
+    Mutant(
+        "an evicted result takes its sequence along",
+        SESSIONS,
+        "Sessions._evict_results",
+        "dict.fromkeys(found.results, _NO_RESULT_KEPT)",
+        "{}",
+        tests=("tests/core/test_named_sessions.py::test_leader_evicts_large_results_instead_of_trimming_them",),
+    ),
+    Mutant(
+        "old entries keep named sessions too",
+        SESSIONS,
+        "Sessions._keeps_names",
+        "self.protocol.version >= KEEPS_NAMED_SESSIONS",
+        "True",
+        tests=(
+            "tests/core/test_named_sessions.py::test_entries_before_protocol_9_still_evict_and_expire_named_sessions",
+        ),
+    ),
+    Mutant(
+        "named results go before anonymous sessions",
+        SESSIONS,
+        "Sessions.plan_trim",
+        "4 * total <= self._limits()[1]",
+        "False",
+        tests=(
+            "tests/core/test_named_sessions.py::test_leader_plans_no_trim_while_anonymous_sessions_crowd_the_table",
+        ),
+    ),
+    Mutant(
+        "a late removal takes a reopened session",
+        SESSIONS,
+        "Sessions.remove",
+        "session <= removal.opened_by",
+        "True",
+        tests=(
+            "tests/core/test_named_sessions.py::test_removal_takes_only_named_sessions_that_meet_all_its_conditions",
+        ),
+    ),
+    Mutant(
+        "an evicted result passes for None",
+        REQUESTER,
+        "Requester.on_reply",
+        "value == EVICTED",
+        "False",
+        tests=(
+            "tests/core/test_named_sessions.py::test_retry_whose_result_was_evicted_raises_result_evicted_and_is_not_executed",
+        ),
+    ),
 )

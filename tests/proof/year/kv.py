@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import ClassVar
 
 from raftplug_kv import KV, DistributedDict
@@ -9,11 +10,10 @@ from raftplug_kv.catalog import Catalog
 from raftplug_kv.client import put
 from raftplug_kv.errors import NotInRange
 
-from raftplug.errors import RaftplugError
+from raftplug.errors import RaftplugError, ResultEvicted
 from year.workload import DELAYS_S, Workload
-from year.world import DAY, HOUR, MAX_SESSIONS, TIMEOUT_S
+from year.world import MAX_SESSIONS, TIMEOUT_S
 
-NAME_LASTS_S = 7 * DAY - HOUR
 SPARE_DICTS = 2
 
 
@@ -34,8 +34,7 @@ class Kv(Workload):
         super().__init__(world)
         self.feed = None
         self.sequence = 0
-        self.last_token = None  # That the feed has written,
-        self.last_time = -NAME_LASTS_S  # and when.
+        self.last_token = None  # The last one that the feed has written.
 
     def connect(self):
         self.kv = KV(self.world.client, TIMEOUT_S)
@@ -94,13 +93,12 @@ class Kv(Workload):
     # -- the named session ---------------------------------------------------------------------------------------------
 
     def restart_feed(self):
-        """The new process repeats the last write, if the group must still know the name."""
+        """The new process repeats the last write, however long ago that was."""
         self.close()
         self.feed = self.world.new_client(session="feed")
-        if self.world.now() < self.last_time + NAME_LASTS_S:
-            self.feed.propose(_append(self.last_token), TIMEOUT_S, sequence=self.sequence)
-        else:
-            self.world.reach("lifetime of a named session", self.last_token)
+        if self.last_token is not None:
+            with suppress(ResultEvicted):
+                self.feed.propose(_append(self.last_token), TIMEOUT_S, sequence=self.sequence)
 
     def send_next(self, transition):
         self.sequence += self.random.choice((1, 1, 1, 7))
@@ -108,7 +106,6 @@ class Kv(Workload):
 
     def send(self, token):
         self.last_token = token
-        self.last_time = self.world.now()
         return self.send_next(_append(token))
 
     def do_feed(self):
@@ -130,9 +127,7 @@ class Kv(Workload):
         self.send(self.world.effects.new()).result()
         token = self.world.effects.new()
         with self.world.outage():
-            error = self.send(token).exception()
-        if error and self.world.now() >= self.last_time + NAME_LASTS_S:
-            self.world.effects.failed(token, error)
+            self.send(token).exception()
         self.restart_feed()
 
     def do_other_feeds(self):

@@ -1,14 +1,18 @@
 """Limits the size of named client sessions, by logging *trims*: entries that drop a session's oldest cached results.
 
-See `raftplug.core.trimmed`.
+See `raftplug.core.trimmed`.  Removals, which drop whole sessions on request, are prepared here too.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
-from raftplug._base.constants import SESSION_CLOSE
-from raftplug._base.protocol import TRIMS_SESSIONS
+from raftplug._base.constants import LIMIT, SESSION_CLOSE
+from raftplug._base.operations import RemoveSessions
+from raftplug._base.protocol import KEEPS_NAMED_SESSIONS, TRIMS_SESSIONS
+from raftplug.core import check_name
+from raftplug.core.session_removal import Removal
+from raftplug.errors import InvalidArgument
 from raftplug.replica.apply.applier import Applier
 from raftplug.replica.environment import Context
 from raftplug.replica.leader.upgrades import Upgrades
@@ -50,3 +54,16 @@ class Trims:
             self._logged = raft.term, raft.propose(SESSION_CLOSE, trim.encode())
         else:
             self._paused_until = raft.now + _PAUSE_US
+
+    def removal(self, request: RemoveSessions, time_us: int) -> bytes:
+        """Return the payload of the SESSION_CLOSE entry for a request to remove named sessions.
+
+        Raises:
+            InvalidArgument: the request is invalid, or a member could not apply the entry.
+        """
+        check_name(request.name)
+        if not (0 <= request.idle_us < LIMIT and 0 <= request.opened_by < LIMIT):
+            raise InvalidArgument("a request to remove sessions has a number out of range")
+        if self._applier.sessions.protocol.version < KEEPS_NAMED_SESSIONS:
+            raise InvalidArgument("sessions can be removed once all members run raftplug 0.10.0 or later: upgrade them")
+        return Removal(time_us, request.idle_us, request.opened_by, request.name).encode()

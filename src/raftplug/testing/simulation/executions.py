@@ -12,7 +12,6 @@ from dataclasses import dataclass
 from typing import Any
 
 from raftplug import codec
-from raftplug._base.constants import NAMED_SESSION_TIMEOUT_US
 from raftplug._base.ids import Id
 from raftplug.core import Future
 from raftplug.errors import OutcomeUnknown, RaftplugError, TransitionFailed
@@ -50,10 +49,9 @@ class Executions:
         self._last_id = 0
         self._histories: dict[int, int] = {0: 0}  # By count: the checksum of the first `count` transitions.
         self._outcomes: dict[int, Any] = {}  # The outcome of each executed transition, by id.
-        # These three track, by id, transitions in named sessions, which a caller may propose again after a restart.
+        # These two track, by id, transitions in named sessions, which a caller may propose again after a restart.
         self._is_answered: dict[int, bool] = {}  # Whether a caller has received the outcome.
         self._retried: set[int] = set()  # Proposed by more than one call.
-        self._executed_twice: set[int] = set()  # Executed again after their session had expired.
         self._calls: list[_Call] = []
 
     def named(self, transition: dict[str, Any]) -> dict[str, Any]:
@@ -110,7 +108,7 @@ class Executions:
             return
         self._histories[count] = history
         id = transition["id"]
-        if id in self._outcomes and not self._may_repeat(id):
+        if id in self._outcomes:
             self.world.raise_soon(
                 Violation(
                     f"exactly once: a transition must not be repeated, but {transition} was executed again as number "
@@ -119,21 +117,12 @@ class Executions:
             )
         self._outcomes[id] = outcome
 
-    def _may_repeat(self, id: int) -> bool:
-        """Return whether a second execution is allowed, and record it if so.
-
-        It is allowed only if the transition's named session may have expired, since retries then go undetected.
-        """
-        if id in self._is_answered and self.world.leapt_us + self.world.now > NAMED_SESSION_TIMEOUT_US:
-            self._executed_twice.add(id)
-        return id in self._executed_twice
-
     # -- for the callers ----------------------------------------------------------------------------------------------
 
     def check(self) -> None:
         """Check every response against the transition's actual outcome."""
         for call in self._calls:
-            if call.future.done() and call.id not in self._executed_twice:
+            if call.future.done():
                 self._check_answer(call)
 
     def _check_answer(self, call: _Call) -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import Any
 
 from raftplug import codec
-from raftplug._base.constants import NAMED_SESSION_TIMEOUT_US
 from raftplug.core import Future
 from raftplug.errors import SessionExpired, TransitionFailed
 from raftplug.testing.simulation.client import GroupClient
@@ -17,17 +16,16 @@ class NamedClient(GroupClient):
     """A client that remembers its session's transitions across restarts.
 
     Each sequence number stands for one transition, however often it is proposed.  The client also repeats transitions
-    that were already answered.  When the session expires, it continues under a new session name.
+    that were already answered.  The session must outlast every jump of the clock.
     """
 
     def __init__(self, world: World, number: int) -> None:
-        self._generation = 0
         self._transitions: dict[int, dict[str, Any]] = {}  # By sequence.
         self._open: set[int] = set()  # The sequence numbers that have no response yet.
         super().__init__(world, number)
 
     def session(self) -> str:
-        return f"session {self._number}.{self._generation}"
+        return f"session {self._number}"
 
     def crash(self) -> None:
         super().crash()
@@ -51,30 +49,18 @@ class NamedClient(GroupClient):
         return self._ask(sequence, again=False)
 
     def _ask(self, sequence: int, again: bool = True) -> Future:
-        world, future, generation = self.world, Future(), self._generation
+        world, future = self.world, Future()
         transition = self._transitions[sequence]
 
         def ended(_: Future) -> None:
             error = future.exception(0)
-            if generation == self._generation and isinstance(error, (type(None), TransitionFailed)):
+            if isinstance(error, (type(None), TransitionFailed)):
                 self._open.discard(sequence)
-            elif generation == self._generation and isinstance(error, SessionExpired):
-                self._go_on_under_another_name()
+            elif isinstance(error, SessionExpired):
+                world.raise_soon(Violation(f"sessions: a named session must last, but {self.id} reported {error!r}"))
             world.note(self.id, "sequence", sequence, type(error).__name__ if error else "ok")
 
         world.executions.propose(self.id, transition, future, again=again)
         deadline = self._begin(f"sequence {sequence}", future, ended)
         self.loop.propose(codec.encode(transition), future, deadline, sequence)
         return self._send(future)
-
-    def _go_on_under_another_name(self) -> None:
-        if self.world.leapt_us + self.world.now < NAMED_SESSION_TIMEOUT_US:
-            self.world.raise_soon(
-                Violation(
-                    f"sessions: a named session must last {NAMED_SESSION_TIMEOUT_US} us, but {self.session()} expired "
-                    f"after at most {self.world.leapt_us + self.world.now} us"
-                )
-            )
-        self._generation += 1
-        self._transitions, self._open = {}, set()
-        self.world.after(0, self.crash)
