@@ -34,7 +34,7 @@ MUTANTS = tuple(
             "turn(now):\n            self.due_from = 0",
             "turn(now): pass",
         ),
-        ("forgets its own seal", VERIFIER, "Verifier.checkpoint", "self._own_seal", "0"),
+        ("forgets its own seal", VERIFIER, "Verifier.checkpoint", "self.own_seal", "0"),
         ("forgets the last code", VERIFIER, "Verifier.checkpoint", "self.seals.code", "NO_CODE"),
     )
 )
