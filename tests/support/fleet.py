@@ -1,8 +1,5 @@
 """`Fleet`: a `World` whose nodes can be restarted with different state machine code."""
 
-from dataclasses import replace
-
-from raftplug._base.settings import Settings
 from raftplug._machine.state_machine import Snapshot, StateMachine
 from raftplug.node.shutdown import Shutdown
 from raftplug.replica.agreement.entries import seals_in
@@ -38,11 +35,8 @@ def doubling():
 
 
 class Fleet(World):
-    """Unless `is_strict`, the operator vouches for the code, so that it gets grants."""
-
-    def __init__(self, core, machine=Bank, settings=None, is_strict=False, **options):
-        settings = replace(settings or Settings(), strict_outcomes=int(is_strict))
-        super().__init__(core, machine=machine, settings=settings, **options)
+    def __init__(self, core, machine=Bank, **options):
+        super().__init__(core, machine=machine, **options)
         self.first = self.elect()
         self.followers = [id for id in IDS if id != self.first]
         self.run(300)

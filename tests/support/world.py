@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from typing import Any
 
 from raftplug import codec
@@ -53,6 +54,7 @@ class World:
 
     Args:
         groups: the groups that each node runs.  Methods use the first unless they are given another.
+        is_strict: the setting `strict_outcomes`.  Without it, a write takes one round, and followers apply it at once.
 
     Attributes:
         now: the time, in µs.
@@ -70,13 +72,14 @@ class World:
         machine: Callable[[], Any] = Counter,
         witnesses: Sequence[str] = (),
         groups: Sequence[str] = (GROUP,),
+        is_strict: bool = False,
     ) -> None:
         self.core = core
         self.names = groups
         self.machine = machine
         self.now = 1_000_000
         self.random = random.Random(seed)
-        self.settings = settings or Settings()
+        self.settings = replace(settings or Settings(), strict_outcomes=int(is_strict))
         self.hub = MemoryHub(drop=self._drop)
         self.cut: set[Any] = set()
         self.uuid = names_digest(",".join(groups), IDS)

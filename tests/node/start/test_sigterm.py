@@ -46,7 +46,7 @@ def rejoin(world, id):
 @pytest.mark.parametrize("has_job_first", [True, False], ids=["after the first job", "before the first job"])
 @pytest.mark.parametrize("replacing_writes", [0, 1, 40], ids=lambda count: f"{count} writes replace 30")
 def test_log_truncation_alone_causes_no_missing_sigterm_handler_warning(core, caplog, has_job_first, replacing_writes):
-    world = World(core, settings=Settings(strict_outcomes=0))  # Otherwise the first leader starts from a snapshot.
+    world = World(core)
     former = depose_with_uncommitted_writes(world, 30)
     for _ in range(replacing_writes):
         world.result(world.propose(world.leader(), ADD))

@@ -86,8 +86,8 @@ MUTANTS = (
     Mutant(
         "skip: the leader has no snapshot to reload",
         VERIFIER,
-        "Verifier._limit",
-        "self._compaction.keep(1)",
+        "Verifier._awaits_restore_point",
+        "self._compaction.want(1)",
         "pass",
         tests=(_CALLS + "leader_takes_a_snapshot_before_the_first_write_only",),
     ),

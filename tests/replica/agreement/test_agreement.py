@@ -64,7 +64,7 @@ def test_diverged_replica_fails_its_waiting_queries(core):
 
 
 def test_new_strict_outcomes_group_logs_checksums_for_its_first_write_even_if_a_member_is_silent(core):
-    world = World(core, machine=Bank, settings=Settings(strict_outcomes=1))
+    world = World(core, machine=Bank, is_strict=True)
     world.cut.add("n3")
     assert world.result(world.propose("n1", 1)) == 1
     log = world.raft("n1").log

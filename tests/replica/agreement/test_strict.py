@@ -56,7 +56,7 @@ def is_sealed(fleet):
 
 
 def test_application_code_gets_no_grant_by_default(core):
-    world = World(core)
+    world = World(core, is_strict=True)
     world.result(world.propose(world.elect(), {"add": 1}))
     assert is_sealed(world) and Act.GRANT not in Fleet.acts(world)
 
@@ -115,7 +115,7 @@ def test_new_leader_does_not_wait_for_a_report_from_the_failed_one(core):
 
 
 def test_steady_writes_run_no_housekeeping_on_any_replica(core, monkeypatch):
-    world = World(core, machine=Counted)
+    world = World(core, machine=Counted, is_strict=True)
     leader = world.elect()
     world.result(world.propose(leader, ["add"]))
     world.run(150)
@@ -134,7 +134,7 @@ def test_steady_writes_run_no_housekeeping_on_any_replica(core, monkeypatch):
 
 
 def test_follower_that_matches_several_seals_at_once_notices_a_difference_in_any_of_them(core):
-    world = World(core, machine=Counted)
+    world = World(core, machine=Counted, is_strict=True)
     leader = world.elect()
     follower = next(id for id in IDS if id != leader)
     world.result(world.propose(leader, ["add"]))

@@ -28,6 +28,9 @@ def machine_of_version(number):
         def upgraded(self, at):
             self.value = at.version
 
+        def digest(self):
+            return b"%d" % self.value
+
         def create_snapshot(self, index, term):
             return Snapshot(index, term, self.value)
 
@@ -53,7 +56,7 @@ def start(world, id, version):
 
 def stalled_founding(core):
     """Return a world whose first leader waits for the state machine version of n3, and that leader."""
-    world = World(core, machine=machine_of_version(3))
+    world = World(core, machine=machine_of_version(3), is_strict=True)
     world.restart("n3", settings=Settings(lead_reluctance=5))
     world.driver("n3").tap(sent=lambda send: lambda *item: item[1] == MACHINE_VERSION or send(*item))
     world.until(world.leader)
@@ -66,7 +69,7 @@ def first_write(world, transition=None):
 
 @pytest.mark.parametrize("absent", [(), ("n3",)])
 def test_first_write_of_a_new_group_is_applied_at_the_current_versions(core, absent):
-    world = World(core, machine=machine_of_version(3))
+    world = World(core, machine=machine_of_version(3), is_strict=True)
     world.cut.update(absent)
     assert first_write(world) == 3
     assert world.driver("n1").sessions.protocol.version == SUPPORTED
@@ -80,14 +83,14 @@ def test_first_read_of_a_new_group_sees_the_current_machine_version(core, reader
 
 
 def test_new_group_without_ticks_starts_at_the_current_protocol_although_a_member_is_absent(core):
-    world = World(core, machine=Counter)
+    world = World(core, machine=Counter, is_strict=True)
     world.cut.add("n3")
     assert first_write(world, {"add": 1}) == 1
     assert world.driver("n1").sessions.protocol.version == SUPPORTED
 
 
 def test_first_call_of_a_new_class_follows_the_current_rules_although_a_member_is_absent(core):
-    world = World(core, machine=Counted)
+    world = World(core, machine=Counted, is_strict=True)
     world.cut.add("n3")
     first_write(world, {ONCE: ["key", 60, ["add"]]})  # The earliest rules reject an idempotency key.
     assert world.driver("n1").sessions.protocol.version == SUPPORTED
@@ -95,7 +98,7 @@ def test_first_call_of_a_new_class_follows_the_current_rules_although_a_member_i
 
 @pytest.mark.parametrize("older", IDS)
 def test_running_member_with_an_older_machine_holds_a_new_group_at_its_version(core, older):
-    world = World(core, machine=machine_of_version(3))
+    world = World(core, machine=machine_of_version(3), is_strict=True)
     start(world, older, 2)
     assert first_write(world) == 2
     start(world, older, 3)
@@ -104,7 +107,7 @@ def test_running_member_with_an_older_machine_holds_a_new_group_at_its_version(c
 
 
 def test_older_member_that_turns_up_after_the_founding_stops_and_names_the_version(core):
-    world = World(core, machine=machine_of_version(3))
+    world = World(core, machine=machine_of_version(3), is_strict=True)
     world.cut.add("n3")
     start(world, "n3", 2)
     assert first_write(world) == 3
@@ -133,7 +136,7 @@ def test_snapshot_that_is_requested_during_the_founding_does_not_end_it(core):
 
 @pytest.mark.parametrize(("has_run", "version"), [(True, 2), (False, 3)])
 def test_absent_member_holds_a_stored_group_back_only_if_it_has_ever_run(core, has_run, version):
-    world = World(core, machine=machine_of_version(2))
+    world = World(core, machine=machine_of_version(2), is_strict=True)
     if not has_run:
         world.cut.add("n3")
     assert first_write(world) == 2
@@ -146,7 +149,7 @@ def test_absent_member_holds_a_stored_group_back_only_if_it_has_ever_run(core, h
 
 
 def test_running_member_with_an_older_release_holds_a_new_group_at_its_protocol(core):
-    world = World(core, machine=machine_of_version(3))
+    world = World(core, machine=machine_of_version(3), is_strict=True)
     world.restart("n3", settings=Settings(lead_reluctance=5))
     report_version(world.nodes["n3"], OLDEST)
     assert first_write(world) == 3
@@ -160,7 +163,7 @@ def test_running_member_with_an_older_release_holds_a_new_group_at_its_protocol(
 @pytest.mark.parametrize(("has_run", "protocol"), [(True, OLDEST), (False, SUPPORTED)])
 def test_absent_member_that_has_run_holds_a_stored_group_at_the_oldest_supported_protocol(core, has_run, protocol):
     with supporting(3):
-        world = World(core, machine=Counter)
+        world = World(core, machine=Counter, is_strict=True)
         if not has_run:
             world.cut.add("n3")
         first_write(world, {"add": 1})
