@@ -119,7 +119,7 @@ class NodeLoop:
         settings: timeouts and limits.
         executors: run the commits and the state machines.
         clock: monotonic time, µs.
-        generator: the source of randomness.
+        generator, entropy: the sources of randomness: see `Environment`.
         wall_ms: wall-clock time in ms since 1970, for discovery records and state machines.
         core: the compiled or the interpreted core; None selects the one that this process uses.
         on_event: called with a hook's name and its arguments.
@@ -149,6 +149,7 @@ class NodeLoop:
         executors: Executors,
         clock: Callable[[], int],
         generator: random.Random,
+        entropy: Callable[[int], bytes] | None = None,
         wall_ms: Callable[[], int] = lambda: 0,
         core: Core | None = None,
         on_event: Callable[..., None] | None = None,
@@ -190,7 +191,17 @@ class NodeLoop:
         self.introduced: set[Id] = set()
 
         parts = Parts(
-            self, storage, settings, executors, clock, wall_ms, generator, keys, self._leaders, is_sigterm_handled
+            self,
+            storage,
+            settings,
+            executors,
+            clock,
+            wall_ms,
+            generator,
+            entropy,
+            keys,
+            self._leaders,
+            is_sigterm_handled,
         )
         # See `Parts` for the purpose of each component.
         self._turn = parts.turn

@@ -10,6 +10,7 @@ The `start` package decides whether the node bootstraps a cluster, joins one, re
 from __future__ import annotations
 
 import logging
+import os
 import random
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
@@ -241,6 +242,7 @@ class Startup:
             ),
             clock=plan.now_us,
             generator=random.Random(self._storage.identity.nonce),
+            entropy=os.urandom,
             wall_ms=runtime.clock.wall_ms,
             on_event=runtime.events.publish,
             is_watched=runtime.events.is_watched,

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import functools
 import logging
+import os
 import queue
 import random
 import secrets
@@ -123,6 +124,7 @@ class Replica:
             environment=Environment(
                 clock=_now,
                 generator=random.Random(self._sender.nonce),
+                entropy=os.urandom,
                 send=self._queue,
                 nonce=self._sender.nonce,
             ),
