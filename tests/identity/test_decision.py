@@ -1,5 +1,6 @@
 """Tests for `decide`, which chooses how a node starts.  `STARTS` mirrors the table in docs/membership.md."""
 
+from dataclasses import replace
 from itertools import product
 from pathlib import Path
 
@@ -36,7 +37,15 @@ STARTS = {  # The disk, what is observed, and the verdicts without and with auto
     ],
     "new; the node lost its volume": [(BLANK, running(node("n2"), founded=["n2"]), Wait, Join)],
     "new; the id is not in `peers`": [(Disk(Stage.NEW, node("n4", b"")), running(node("n2")), None, Join)],
-    "new; a cluster with other first members serves the group": [(NEW, running(node("n9", names=THERE)), Refuse, Join)],
+    "new; a cluster with other first members serves the group, and is the node's own": [
+        (NEW, running(node("n2", names=THERE)), Refuse, Join),
+        (NEW, running(node("n9", names=THERE, claim=Claim(peers=names_digest("", PEERS)[:8].hex()))), Refuse, Join),
+    ],
+    "new; an unrelated cluster serves the group": [
+        (NEW, running(node("n9", names=THERE)), Refuse, Refuse),
+        (Disk(Stage.NEW, node("n4", b"")), running(node("n9", b"", names=THERE)), None, Refuse),
+        (replace(BLANK, may_move=True), running(node("n9", names=THERE)), Refuse, Refuse),
+    ],
     "another running node has the same id, even on a copy of this directory": [
         (disk, running(node("n1")), Refuse, Refuse) for disk in (NEW, USED)
     ],
