@@ -21,6 +21,7 @@ import enum
 import re
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from email.utils import formatdate
 from functools import lru_cache
 from http import HTTPStatus
@@ -28,7 +29,7 @@ from typing import Any, Final
 
 import httptools
 
-from raftplug_http.answers import Channel, Pieces, Scope, encoded_failure
+from raftplug_http.answers import Channel, Json, Pieces, Scope, encoded_failure
 from raftplug_http.heads import Heads
 
 _MAX_HEADER_BYTES: Final = 64 << 10
@@ -71,11 +72,25 @@ class Connections:
     async def application(self, scope: Scope, receive: Channel, send: Channel) -> None:
         """Handle a request that was forwarded to uvicorn, and notify its connection when the request ends."""
         connection = self.by_addresses.get(_addresses(scope["server"], scope["client"]))
-        try:
+        if connection is None:
             await self.heads.access(scope, receive, send)
+            return
+        is_end_withheld = False
+
+        async def send_all_but_an_early_end(message: Json) -> None:
+            nonlocal is_end_withheld
+            is_end = message["type"] == "http.response.body" and not message.get("more_body")
+            if is_end and connection.is_receiving_body():
+                is_end_withheld = True
+                message = {**message, "more_body": True}
+            await send(message)
+
+        try:
+            await self.heads.access(scope, receive, send_all_but_an_early_end)
+            if is_end_withheld:
+                await connection.drain(receive, send)
         finally:
-            if connection is not None:
-                connection.forwarded_request_ended()
+            connection.forwarded_request_ended()
 
     def close(self) -> None:
         """Close each connection once uvicorn has answered the requests already forwarded from that connection."""
@@ -88,12 +103,14 @@ class Protocol(asyncio.Protocol):
 
     Attributes:
         patience_s: how long a request header may take to arrive.  For the first request, this time starts when the
-            connection is opened.
+            connection is opened.  It is also how long the rest of a body is discarded after an early response.
+        drain_bytes: how much of a body is discarded after an early response, before the connection is closed.
         idle_s: how long a connection may go without a request before it is closed.  It is long because etcd never
             closes idle connections, so etcd clients reuse connections that have been idle for a long time.
     """
 
     patience_s = 30.0
+    drain_bytes = 1 << 30
     idle_s = 3600.0
 
     def __init__(self, connections: Connections, uvicorn: asyncio.Protocol) -> None:
@@ -246,6 +263,27 @@ class Protocol(asyncio.Protocol):
         """Record that the last byte of a request has arrived."""
         self._phase = _Phase.BETWEEN_REQUESTS
         self._has_request_ended = True
+
+    def is_receiving_body(self) -> bool:
+        """Return whether a part of the body of the request that is being answered has yet to arrive."""
+        return self._phase is _Phase.BODY and self._unanswered == 1
+
+    async def drain(self, receive: Channel, send: Channel) -> None:
+        """Discard the rest of a request's body, and then end its response, whose content is already sent.
+
+        The end of a response may close the connection, and closing a socket with unread data resets it.  A client that
+        reads only after it has sent its body, such as urllib, would then never learn why its upload was refused.
+        """
+        left, has_more = self.drain_bytes, True
+        with suppress(TimeoutError):
+            async with asyncio.timeout(self.patience_s):
+                while has_more and left >= 0:
+                    message = await receive()
+                    left -= len(message.get("body", b""))
+                    has_more = message.get("more_body", False)
+        await send({"type": "http.response.body"})
+        if has_more:
+            self._transport.close()
 
     def forwarded_request_ended(self) -> None:
         """Record that the application has answered a forwarded request, or has given up on it."""
