@@ -194,7 +194,7 @@ def start_ledger(cluster: NodeProcesses, id: str, amount: int, is_strict: bool =
         (site / "ledger.py").write_text(LEDGER % (amount, MIGRATE % amount if migrates else ""))
     with socket.create_server(("127.0.0.1", 0)) as free:
         url = f"http://127.0.0.1:{free.getsockname()[1]}"
-    options = "--bootstrap", "--peers", ",".join(IDS), "--serve", url
+    options = "--bootstrap", "--peers", ",".join(IDS), "--serve", f"{url}?insecure=yes"
     cluster.start(id, *options, PYTHONPATH=str(site), RAFTPLUG_STRICT_OUTCOMES=str(int(is_strict)))
     return url
 

@@ -72,7 +72,7 @@ class Listeners:
         request = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -subj /CN=soak"
         request += " -addext subjectAltName=IP:127.0.0.1 -keyout key -out certificate"
         subprocess.run(request.split(), cwd=directory, check=True, capture_output=True)
-        self._files = f"certificate={directory / 'certificate'}&key={directory / 'key'}"
+        self._files = f"certificate={directory / 'certificate'}&key={directory / 'key'}&insecure=yes"
         self._trusting = ssl.create_default_context(cafile=directory / "certificate")
         self._distrusting = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         self._ports = {(id, scheme): _free_port() for id in NODES for scheme in SCHEMES}

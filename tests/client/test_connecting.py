@@ -27,7 +27,7 @@ from support.shapes import Single
 from support.waiting import PATIENCE_S
 from support.world import World
 
-KEY = "k" * 32
+KEY = "c" * 32
 
 
 @pytest.fixture
@@ -131,21 +131,21 @@ def test_arguments_override_environment_variables_which_override_the_config_file
         assert repr(explicit) == f"<Client group='default' url='{url}' cluster='test'>"
 
 
-def test_a_client_with_a_url_ignores_the_configuration_and_warns_once(configure, monkeypatch, caplog, nowhere):
+def test_a_client_with_a_url_needs_a_prefix_argument_if_another_prefix_is_configured(configure, monkeypatch, nowhere):
     url = f"redis://{nowhere}"
-    configure("not TOML")
-    Client(url).close()
-    configure('prefix = "staging"\ngroup = "g"')
-    Client(url, prefix="raftplug").close()
-    assert not caplog.messages
-    for _ in range(2):
+    for unrelated in ("not TOML", 'prefix = "raftplug"\ngroup = "g"'):
+        configure(unrelated)
         with Client(url) as client:
             assert repr(client) == f"<Client group='default' url='{url}'>"
             assert type(client.group) is str
+    configure('prefix = "staging"\nunknown = 1')
+    with pytest.raises(InvalidArgument, match=r"raftplug\.toml: prefix is 'staging'.*prefix="):
+        Client(url)
     monkeypatch.setenv("RAFTPLUG_PREFIX", "other")
-    Client(url).close()
-    of_file, of_variable = caplog.messages
-    assert "raftplug.toml: prefix is 'staging'" in of_file and "RAFTPLUG_PREFIX is 'other'" in of_variable
+    with pytest.raises(InvalidArgument, match="RAFTPLUG_PREFIX is 'other'"):
+        Client(url)
+    with Client(url, prefix="raftplug") as client:
+        assert "prefix" not in repr(client)
 
 
 def test_client_repr_hides_passwords_and_the_cluster_key(nowhere):
@@ -253,15 +253,9 @@ def test_passing_a_group_name_as_the_url_suggests_the_group_argument():
         Client("primitives")
 
 
-def test_a_client_with_a_url_warns_once_of_the_key_file_that_it_ignores(nowhere, monkeypatch, caplog):
-    environment._warn.cache_clear()
-    Client(f"redis://{nowhere}").close()
-    monkeypatch.setenv("RAFTPLUG_KEY_FILE", "missing.key")  # Reading this file would raise.
-    Client(f"redis://{nowhere}", key="0" * 32).close()
+def test_a_client_reads_the_key_file_unless_it_has_a_key_or_a_memory_url(nowhere, monkeypatch):
+    monkeypatch.setenv("RAFTPLUG_KEY_FILE", "missing.key")
+    Client(f"redis://{nowhere}", key=KEY).close()
     Client("memory://of-a-test").close()
-    assert not caplog.messages
-    monkeypatch.setenv("RAFTPLUG_CLUSTER_KEY", "0" * 32)
-    for _ in range(2):
-        Client(f"redis://{nowhere}", prefix="mine").close()
-    (warning,) = caplog.messages
-    assert "ignores RAFTPLUG_KEY_FILE" in warning
+    with pytest.raises(InvalidArgument, match=r"missing\.key"):
+        Client(f"redis://{nowhere}")

@@ -85,7 +85,7 @@ def test_clients_work_until_exit_and_clean_up_on_the_python_core(tmp_path):
 
 
 def test_clients_work_until_exit_and_clean_up_over_tcp(tmp_path, monkeypatch):
-    monkeypatch.setenv("RAFTPLUG_CLUSTER_KEY", "k" * 32)
+    monkeypatch.setenv("RAFTPLUG_CLUSTER_KEY", "c" * 32)
     with cluster_at(f"tcp://127.0.0.1:{free_ports(1)[0]}", tmp_path) as url:
         end("atexit", url)
         check_what_is_left("atexit", url)

@@ -39,7 +39,7 @@ def use_client(kind, url, data_dir):
     import redis
 
     if kind == "tcp":
-        os.environ["RAFTPLUG_CLUSTER_KEY"], url = "k" * 32, f"tcp://127.0.0.1:{free_ports(1)[0]}"
+        os.environ["RAFTPLUG_CLUSTER_KEY"], url = "c" * 32, f"tcp://127.0.0.1:{free_ports(1)[0]}"
     given = {"object": lambda: redis.Redis.from_url(url), "pool": lambda: redis.ConnectionPool.from_url(url)}
     with node_of(url, data_dir, "kv"), Client(given.get(kind, lambda: url)()) as client:
         assert not in_child(lambda: append(client)), "also while the parent still connects"

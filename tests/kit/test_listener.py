@@ -35,10 +35,10 @@ async def connect(stack, port, context=None):
     return say
 
 
-def new_certificate(file):
+def new_certificate(file, name="localhost"):
     """Write a certificate with its key, and return a client context that trusts only it."""
-    command = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -subj /CN=localhost -addext"
-    more = ["subjectAltName=IP:127.0.0.1", "-keyout", file, "-out", file]
+    command = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -addext"
+    more = ["subjectAltName=IP:127.0.0.1", "-subj", f"/CN={name}", "-keyout", file, "-out", file]
     subprocess.run([*command.split(), *more], check=True, capture_output=True)
     return ssl.create_default_context(cafile=file)
 
@@ -50,6 +50,7 @@ def new_certificate(file):
         ("jobs://127.0.0.1:7000?tokens=t", "tokens has no effect"),
         ("jobs://127.0.0.1:7000?clients=c", "no effect without certificate"),
         ("jobs://127.0.0.1", "needs a port"),
+        ("jobs://127.0.0.1:7000/api", "a path .* has no effect"),
     ],
 )
 def test_listener_without_token_support_rejects_insecure_or_invalid_urls(url, text):
@@ -110,6 +111,40 @@ def test_unfinished_tls_handshake_is_evicted_at_the_connection_limit(tmp_path):
     asyncio.run(main())
 
 
+def test_reload_disconnects_clients_only_if_a_ca_was_removed(tmp_path):
+    async def talk(reader, writer, connection):
+        while line := await reader.readline():
+            writer.write(line)
+
+    def trust(*names):
+        (tmp_path / "clients").write_text("".join((tmp_path / name).read_text() for name in names))
+
+    def context_of(name):
+        context = ssl.create_default_context(cafile=tmp_path / "server")
+        context.load_cert_chain(tmp_path / name)
+        return context
+
+    async def main():
+        for name in ("server", "leaving", "staying"):
+            new_certificate(tmp_path / name, name)
+        trust("leaving")
+        listener = Listener(f"echo://127.0.0.1:0?certificate={tmp_path}/server&clients={tmp_path}/clients")
+        with ExitStack() as stack:
+            stack.callback(asyncio.create_task(listener.serve(talk)).cancel)
+            await asyncio.sleep(0)
+            leaving = await connect(stack, listener.port, context_of("leaving"))
+            trust("staying", "leaving")
+            listener.reload()
+            assert await leaving("hello") == "hello"
+            trust("staying")
+            listener.reload()
+            await asyncio.sleep(0)
+            assert await leaving("hello") == ""
+            assert await (await connect(stack, listener.port, context_of("staying")))("hello") == "hello"
+
+    asyncio.run(main())
+
+
 @pytest.mark.slow
 def test_generated_service_plugin_has_tls_tokens_and_batching_in_under_60_lines(tmp_path, monkeypatch):
     new_plugin.write(package := tmp_path / "raftplug-tally", "service")
@@ -142,7 +177,7 @@ def test_generated_service_plugin_has_tls_tokens_and_batching_in_under_60_lines(
             assert sorted(sums) == list(range(1, 96)) and node.status()["last"] - before < 95
             assert await writers[0]("1" * 70_000) == ""
 
-            tokens.write_text(WRITER)
+            tokens.write_text(f"{WRITER} write")
             pem.write_text("damaged")
             assert len(reload_all()) == 1 and await say("get") == "95"
             renewed = new_certificate(pem)
@@ -156,7 +191,7 @@ def test_generated_service_plugin_has_tls_tokens_and_batching_in_under_60_lines(
         asyncio.run(main())
 
 
-def test_listener_only_warns_about_a_url_path_and_harmless_empty_or_repeated_options(caplog):
-    listener = Listener("jobs://127.0.0.1:7000/api?group=a&group=b&advertise=")
+def test_listener_only_warns_about_harmless_empty_or_repeated_options(caplog):
+    listener = Listener("jobs://127.0.0.1:7000?group=a&group=b&advertise=")
     assert (listener.options["group"], listener.options["advertise"]) == ("b", "")
-    assert all(text in caplog.text for text in ("a path", "group is given twice", "advertise is empty"))
+    assert all(text in caplog.text for text in ("group is given twice", "advertise is empty"))

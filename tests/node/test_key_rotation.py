@@ -9,7 +9,7 @@ from raftplug.wire.cluster_key import cluster_keys
 from raftplug.wire.directory_record import is_authentic
 from support.deployment import Deployment
 
-SIGNING = "0123456789abcdef"
+SIGNING = "0123456789abcdef" * 2
 ENCRYPTING = "encrypt:fedcba9876543210"
 MARKER = b"private4711value"
 
@@ -79,7 +79,7 @@ def test_client_options_provide_the_new_key_after_a_rotation(single):
 
 def test_rejected_rotate_key_leaves_client_options_unchanged(single):
     node = single.nodes["n1"]
-    with pytest.raises(InvalidArgument, match="too short"):
+    with pytest.raises(InvalidArgument, match="not a valid key"):
         node.rotate_key("short")
     assert node.client_options()["key"] == SIGNING
 

@@ -123,7 +123,7 @@ def test_invalid_or_unused_machine_options_are_rejected(tmp_path, given, text):
 
 def test_a_client_uses_the_plugins_that_it_is_given(tmp_path):
     plugins = plugins_with(clusters={"own": lambda url, **more: open_memory("memory://own-plugins", **more)})
-    more = {"url": "own://localhost", "key": "k" * 16, "plugins": plugins}
+    more = {"url": "own://localhost", "key": "c" * 32, "plugins": plugins}
     with node(tmp_path, state_machine=StoredSum, **more) as one, Client(**one.client_options()) as client:
         assert client.propose(2) == 2
 

@@ -593,5 +593,5 @@ def test_bench_uses_a_temporary_cluster_key_for_a_remote_redis_if_none_is_set(
         assert servers.examine(remote) == server.version
         with Members(remote, tmp_path, "python", with_client=True) as members:
             assert members.tell(CLIENT, "until_accepted", tries=1, payload_bytes=16)["refusal"] is None
-    monkeypatch.setenv("RAFTPLUG_CLUSTER_KEY", "k" * 32)
+    monkeypatch.setenv("RAFTPLUG_CLUSTER_KEY", "c" * 32)
     assert not servers.temporary_key(remote)

@@ -24,7 +24,7 @@ from support.waiting import PATIENCE_S, wait_until
 
 pytestmark = [pytest.mark.server, pytest.mark.slow]
 
-SIGNING = "0123456789abcdef"
+SIGNING = "0123456789abcdef" * 2
 ENCRYPTING = "encrypt:fedcba9876543210"
 MARKER = "private4711value"
 PLUGINS = ("kv", "primitives", "queue", "sqlite")

@@ -101,10 +101,10 @@ def test_key_is_refused_and_leaves_no_file_if_chmod_fails(tmp_path, monkeypatch,
     assert os.listdir(tmp_path) == []
 
 
-def test_key_is_written_with_a_warning_if_chmod_is_ignored(tmp_path, monkeypatch, caplog):
+def test_key_is_refused_and_leaves_no_file_if_chmod_is_ignored(tmp_path, monkeypatch):
     simulate_share(monkeypatch, None)
-    succeeded(invoke("key", str(tmp_path / "cluster.key")))
-    assert warned_about(caplog) == [str(tmp_path / "cluster.key")]
+    refused(invoke("key", str(tmp_path / "cluster.key")), 1, "other users could read it", "mode 644")
+    assert os.listdir(tmp_path) == []
 
 
 @pytest.fixture

@@ -12,7 +12,7 @@ from raftplug.wire.cluster_key import cluster_keys
 from support.servers import Sum
 from support.waiting import wait_until
 
-KEY = "k" * 32
+KEY = "c" * 32
 IDS = ["n1", "n2"]
 
 
@@ -44,7 +44,7 @@ def test_transport_receives_members_secrets_and_callbacks_and_its_address_is_sig
 
 def test_set_secrets_gets_a_distinct_derived_secret_for_each_cluster_key():
     made, told = direct("~d", NO_CLUSTER)
-    keys = cluster_keys([KEY, "l" * 32])
+    keys = cluster_keys([KEY, "d" * 32])
     with contextlib.closing(made):
         trust(made, keys)
     assert [len(each) for each in {*told["set_secrets"]} - {key.secret for key in keys}] == [32, 32]

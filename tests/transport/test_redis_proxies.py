@@ -4,12 +4,13 @@ import contextlib
 import itertools
 import re
 import socket
+import ssl
 import threading
 
 import pytest
 
 from raftplug.errors import TransportError
-from raftplug.transport.redis import connections, dispatch
+from raftplug.transport.redis import connections, dispatch, errors
 from raftplug.transport.redis.streams import RedisStreams
 from support import shapes
 from support.ports import REFUSED
@@ -147,6 +148,12 @@ def test_redis_cluster_keeps_its_connections_to_a_shard_that_lacks_its_replicas(
             server.ask("CONFIG", "SET", "min-replicas-to-write", 5)
         until(lambda: "too few replicas" in str(streams.problems()), streams)
         assert streams._connections.reader.wire is reader
+
+
+@pytest.mark.parametrize("close", [ssl.SSLEOFError(), ConnectionResetError(), BrokenPipeError()])
+def test_tls_close_that_overtakes_its_alert_names_the_client_certificate_first(close):
+    text = errors.connect_text(close, has_password=False, is_tls=True)
+    assert text.index("client certificate") < text.index("connection limit")
 
 
 def test_tls_server_at_its_connection_limit_is_reported_with_that_limit(tmp_path):

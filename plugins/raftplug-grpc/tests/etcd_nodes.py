@@ -72,7 +72,7 @@ def credentials():
         done = subprocess.run([*words.split(), "-keyout", pem], check=True, capture_output=True)
         pem.write_bytes(done.stdout + pem.read_bytes())
         pem.with_name("ca").write_bytes(done.stdout)
-        tokens.write_text(TOKEN)
+        tokens.write_text(f"{TOKEN} admin")
         yield pem, tokens
 
 

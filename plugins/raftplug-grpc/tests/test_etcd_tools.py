@@ -204,14 +204,14 @@ def test_configured_txn_size_and_watch_limits_apply_and_a_rejection_is_logged():
 @pytest.mark.slow
 def test_revoked_token_loses_its_streams_and_token_and_tls_errors_are_logged():
     with credentials() as (pem, tokens):
-        tokens.write_text(f"{TOKEN}\n{'k' * 16}")
+        tokens.write_text(f"{TOKEN} admin\n{'k' * 16} admin")
         with nodes(options=f"?certificate={pem}&tokens={tokens}") as cluster:
             node, revoked, kept = (
                 cluster.nodes["n1"],
                 *(Stubs(cluster.address, pem, each) for each in (TOKEN, "k" * 16)),
             )
             with watching(revoked, key=b"a") as ends, watching(kept, key=b"a") as goes_on:
-                tokens.write_text("k" * 16)
+                tokens.write_text(f"{'k' * 16} admin")
                 node.process.send_signal(signal.SIGHUP)
                 assert refusal(next, ends)[0] == 14
                 # A new channel: grpcio may still pick the dropped connection for the next call of the old one.

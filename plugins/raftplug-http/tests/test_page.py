@@ -124,7 +124,7 @@ def test_page_fits_narrow_and_wide_screens_and_has_enough_contrast_in_both_theme
 
 def test_page_rejects_a_wrong_token_and_loads_with_a_valid_token(tmp_path: Path, browser: Any) -> None:
     file = tmp_path / "tokens"
-    file.write_text("secret-of-the-shop")
+    file.write_text("secret-of-the-shop admin")
     with served(tmp_path / "data", more=f"?tokens={file}") as cluster:
         page = opened(browser, cluster.urls["n1"])
         page.fill("#token", "wrong €")

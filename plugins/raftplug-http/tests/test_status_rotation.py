@@ -10,8 +10,8 @@ from raftplug.wire.cluster_key import cluster_keys
 from raftplug.wire.directory_record import is_authentic
 from support.waiting import wait_until
 
-OLD = "0123456789abcdef"
-NEW = "fedcba9876543210"
+OLD = "0123456789abcdef" * 2
+NEW = "fedcba9876543210" * 2
 
 
 def test_status_sampling_uses_the_new_cluster_key_after_rotate_key(tmp_path, monkeypatch):

@@ -85,8 +85,9 @@ def certify(directory, names="IP:127.0.0.1"):
     if not shutil.which("openssl"):
         pytest.skip("openssl is not installed")
     directory.mkdir(exist_ok=True)
-    words = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -subj /CN=t -keyout k -out c"
-    subprocess.run([*words.split(), "-addext", f"subjectAltName={names}"], cwd=directory, check=True)
+    words = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -keyout k -out c"
+    more = ["-subj", f"/CN={directory.name}", "-addext", f"subjectAltName={names}"]
+    subprocess.run([*words.split(), *more], cwd=directory, check=True)
     shutil.copy(directory / "c", directory / "ca")
     return f"&certificate={directory}/c&key={directory}/k&ca={directory}/ca"
 
@@ -327,6 +328,21 @@ def test_certificates_are_verified_both_ways_and_reloaded(net, tmp_path):
     shutil.copytree(second, first, dirs_exist_ok=True)
     assert not reload_all()
     net.flow(a, distrusting)
+
+
+@pytest.mark.slow
+def test_reload_disconnects_a_peer_whose_ca_was_removed(net, tmp_path):
+    own, other = certify(tmp_path / "1"), certify(tmp_path / "2")
+    both = "".join((tmp_path / name / "c").read_text() for name in "12")
+    for name in ("both", "node"):
+        (tmp_path / name).write_text(both)
+    a = net.open("a", more=own.replace("1/ca", "node"))
+    staying, leaving = net.open("~s", a, own), net.open("~l", a, other.replace("2/ca", "both"))
+    net.flow(a, leaving)
+    shutil.copy(tmp_path / "1" / "c", tmp_path / "node")
+    assert not reload_all()
+    net.until(lambda: "TLS failed" in str(leaving.problems()))
+    net.flow(a, staying)
 
 
 @pytest.mark.parametrize("node_has_tls", [False, True])

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 from dataclasses import Field, dataclass, field
 from enum import Enum
 from typing import Any, Final
@@ -32,6 +33,14 @@ class Unit(Enum):
 
 
 _PER_SECOND: Final = {Unit.MILLISECONDS: 10**3, Unit.MICROSECONDS: 10**6}
+_DAY_MS: Final = 86_400_000
+_MINUTES_OR_MONTHS: Final = re.compile(r"\s*\+?([0-9._]+)\s*m(?![a-z])", re.IGNORECASE)
+# What a shell would have removed from a path.  Docker's --env-file keeps it, and so does an exec-form command.
+_SHELL_SYNTAX: Final = {
+    "quotes": re.compile(r"""(^|/)["'\u2018\u201c]|["\u2019\u201d]/?$"""),
+    "a comment": re.compile(r"\s#"),
+    "a variable that is not expanded (in a file, write ${NAME})": re.compile(r"(^|/)\$[A-Za-z_]"),
+}
 
 
 @dataclass(frozen=True)
@@ -83,6 +92,30 @@ class Number:
         return None
 
 
+class Retention(Number):
+    """The kind of a duration after which data is deleted, so that a misread unit would lose that data."""
+
+    def refuse_ambiguous(self, written: object) -> None:
+        """Raise InvalidArgument if a value from a file or a variable probably means more time than it says."""
+        text = str(written)
+        if found := _MINUTES_OR_MONTHS.match(text):
+            raise InvalidArgument(
+                f'{short(written)} means minutes, not months: write days, as in "180d", or "{found[1]}min"'
+            )
+        if not text.strip()[-1:].isalpha() and 0 < (number := self.parse(text)) < _DAY_MS:
+            raise InvalidArgument(f'{number} means milliseconds, not days: write a unit, as in "21d" or "{number}ms"')
+
+
+def check_directory(path: str) -> None:
+    """Raise InvalidArgument if a directory's path has shell syntax, which would put the data outside its volume."""
+    for what, pattern in _SHELL_SYNTAX.items():
+        if pattern.search(path):
+            raise InvalidArgument(
+                f"the path {path} contains {what}, which would become part of the directory's name: correct the path, "
+                "and move the directory there if it exists"
+            )
+
+
 class Directory:
     """The kind of a setting whose value is a directory path.  An empty path disables the feature."""
 
@@ -91,6 +124,9 @@ class Directory:
         try:
             is_on = reading.boolean(text)
         except InvalidArgument:
+            is_on = None
+        if is_on is None:
+            check_directory(text.strip())
             return os.path.expanduser(text.strip())
         if is_on:
             raise InvalidArgument(f"expected the path of a directory, not {short(text)}")
@@ -122,6 +158,10 @@ def milliseconds(default: int, **limits: Any) -> int:
 
 def microseconds(default: int, **limits: Any) -> int:
     return _number(default, Unit.MICROSECONDS, limits)
+
+
+def retention() -> int:
+    return field(default=0, metadata={"kind": Retention(Unit.MILLISECONDS, can_be_off=True)})
 
 
 def switch(default: int) -> int:

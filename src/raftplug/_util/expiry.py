@@ -27,13 +27,22 @@ def expiries(chain: str, authorities: str) -> tuple[Certificate, ...]:
     return tuple(Certificate(file, expires) for file, expires in found if expires is not None)
 
 
-def _dates(path: str) -> list[int]:
-    dates = []
+def certificates_in(path: str) -> list[bytes]:
+    """Return the certificates in a PEM file, in DER form.  The result is empty if the file cannot be read."""
+    found = []
     if os.path.isfile(path):  # A pipe can be read only once.
         with suppress(OSError), open(path, "rb") as file:
             for text in _PEM.findall(file.read(_FILE_BYTES)):
-                with suppress(ValueError, IndexError):
-                    dates.append(_not_after(base64.b64decode(text)))
+                with suppress(ValueError):
+                    found.append(base64.b64decode(text))
+    return found
+
+
+def _dates(path: str) -> list[int]:
+    dates = []
+    for der in certificates_in(path):
+        with suppress(ValueError, IndexError):
+            dates.append(_not_after(der))
     return dates
 
 

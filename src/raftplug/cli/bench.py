@@ -20,6 +20,7 @@ import raftplug
 from raftplug import system
 from raftplug.cli import options, output
 from raftplug.errors import InvalidArgument, RaftplugError, Unavailable
+from raftplug.wire.cluster_key import FILE_VARIABLE
 
 if TYPE_CHECKING:
     from raftplug.bench.record import Record, Report
@@ -129,6 +130,7 @@ def command(
       raftplug bench --full --json bench.json --plot bench.svg
     """
     system.require_posix("raftplug bench")
+    options.export(FILE_VARIABLE, "")  # It belongs to a deployment, and may hold a client key.
     from raftplug.bench import comparison, core, e2e, parts, plot, servers, transports
     from raftplug.bench.record import Report
 

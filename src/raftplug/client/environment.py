@@ -1,4 +1,4 @@
-"""Configures a client that has no URL from the same environment variables and file as the `raftplug` command."""
+"""Fills in the arguments of a client from the same environment variables and file as the `raftplug` command."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from functools import lru_cache
 from typing import Final, NamedTuple
 
 from raftplug._base.settings import CONFIG_VARIABLE, Settings
+from raftplug._base.variables import KEY_OPTIONS
 from raftplug.client.config import VARIABLES, Config
 from raftplug.errors import InvalidArgument
 from raftplug.wire.cluster_key import KeyInput, read_key_file
@@ -42,6 +43,8 @@ def complete(
         InvalidArgument: no transport is configured, or an environment variable or the file is invalid.
     """
     config = Config(_file())
+    is_omitted = {"group": group is DEFAULT_GROUP, "prefix": prefix is DEFAULT_PREFIX, "cluster": cluster is None}
+    config.refuse_misspelt(["config", "redis", "url", "redis_file", *(name for name in is_omitted if is_omitted[name])])
     if not config.has("redis"):
         raise InvalidArgument(
             "give either url=, such as redis://localhost:6379, or cluster=, an open transport; "
@@ -54,8 +57,10 @@ def complete(
         prefix = config.get("prefix")
     if cluster is None and config.has("cluster"):
         cluster = config.get("cluster")
-    if key is None and config.has("key_file"):
-        key = read_key_file(config.get("key_file"))
+    if key is None:
+        config.refuse_misspelt(KEY_OPTIONS)
+        if config.has("key_file"):
+            key = read_key_file(config.get("key_file"))
     for warning in config.warnings():
         _warn(warning)
     return Arguments(distinct_urls, group, prefix, cluster, key, Settings.load() if settings is None else settings)
@@ -66,31 +71,28 @@ def as_plain(value: str) -> str:
     return str(value) if isinstance(value, _Default) else value
 
 
-def warn_of_ignored_prefix() -> None:
-    """Warn if the `raftplug` command would use a different prefix, and therefore a different cluster.
+def require_default_prefix() -> None:
+    """Raise InvalidArgument if the `raftplug` command would use another prefix, and therefore another cluster.
 
-    Called for a client that has a URL but no `prefix` argument.
+    Called for a client that has a URL but no `prefix` argument.  Either prefix could send its writes to the wrong
+    cluster, so the program must choose.
     """
-    # Such a client does not depend on the configuration, so a configuration error must not make it fail.
-    with suppress(InvalidArgument):
-        config = Config(None, refuse=lambda error: None)
-        file = os.environ.get(CONFIG_VARIABLE)
-        if not config.has("prefix") and file and os.path.isfile(file):  # Reading a pipe would block.
-            config = Config(file)
-        if config.has("prefix") and (prefix := config.get("prefix")) != DEFAULT_PREFIX:
-            _warn(
-                f"{config.origin('prefix')} is {prefix!r}, but a client with a URL ignores that and uses "
-                f"{DEFAULT_PREFIX!r}: give it prefix=, or leave out the URL to connect where the commands do"
-            )
+    # Such a client does not depend on the rest of the configuration, so an error there must not make it fail.
+    config = Config(None, refuse=_ignore)
+    config.refuse_misspelt(["prefix"])
+    file = os.environ.get(CONFIG_VARIABLE)
+    if not config.has("prefix") and file and os.path.isfile(file):  # Reading a pipe would block.
+        with suppress(InvalidArgument):
+            config = Config(file, refuse=_ignore)
+    if config.has("prefix") and (prefix := config.get("prefix")) != DEFAULT_PREFIX:
+        raise InvalidArgument(
+            f"{config.origin('prefix')} is {prefix!r}, but a client with a URL would use {DEFAULT_PREFIX!r}: "
+            "choose with prefix=, or leave out the URL to connect where the commands do"
+        )
 
 
-def warn_of_ignored_key_file() -> None:
-    """Warn if RAFTPLUG_KEY_FILE is set, because a client that has a URL but no `key` argument ignores it.
-
-    Such a client may end up with no rights, or with more rights than the operator intended.
-    """
-    if os.environ.get(name := VARIABLES["key_file"]):
-        _warn(f"a client with a URL ignores {name}: unset it, and give the key in RAFTPLUG_CLUSTER_KEY or as key=")
+def _ignore(error: InvalidArgument) -> None:
+    """Pass this as a `Refuse` callback to skip the invalid parts of a configuration."""
 
 
 def _file() -> str | None:

@@ -25,6 +25,7 @@ from raftplug._base.ids import listed
 from raftplug._util import forks, threads
 from raftplug._util.foreign import described, trace_of
 from raftplug._util.reporters import Reporter, collecting
+from raftplug._util.service_access import behind_key
 from raftplug.errors import InvalidArgument
 from raftplug.node.machines import Machines
 from raftplug.plugins import Plugins, without_secrets
@@ -121,13 +122,20 @@ class Services:
         groups: the state machines that the node hosts.
         plugins: provides the services, by URL scheme.
         reporters: a set to which the services' listeners are added while they are listening.
+        has_key: whether the node has a cluster key.  A service's `Listener` must then authenticate local clients too.
 
     Raises:
         InvalidArgument: a URL is invalid or repeated, no plugin serves it, or the node does not host its group.
     """
 
     def __init__(
-        self, node: Node, urls: Iterable[str], groups: Machines, plugins: Plugins, reporters: set[Reporter]
+        self,
+        node: Node,
+        urls: Iterable[str],
+        groups: Machines,
+        plugins: Plugins,
+        reporters: set[Reporter],
+        has_key: bool,
     ) -> None:
         if isinstance(urls, str):
             raise InvalidArgument("serve= must be a list of URLs, not a str: put the URL in a list")
@@ -136,7 +144,9 @@ class Services:
         self._plugins = plugins
         self._reporters = reporters
         self._standby: Services | None = None
-        self._services = [_Service(url, groups, plugins) for url in urls]
+        self._has_key = has_key
+        with behind_key(has_key):
+            self._services = [_Service(url, groups, plugins) for url in urls]
         if len({service.url for service in self._services}) < len(self._services):
             raise InvalidArgument("serve= has a duplicate URL: list each service once")
         self._may_run = threading.Event()
@@ -183,7 +193,9 @@ class Services:
         standby_urls = [
             service.url for service in self._services if hasattr(service.serve, "standby") and not has_started
         ]
-        standby = Services(self._node, standby_urls, self._groups, self._plugins, reporters=set())
+        standby = Services(
+            self._node, standby_urls, self._groups, self._plugins, reporters=set(), has_key=self._has_key
+        )
         self._standby = standby
         for service in standby._services:
             service.serve = partial(service.serve.standby, reason=reason)
@@ -275,7 +287,7 @@ class Services:
     async def _serve(self) -> None:
         """Keep the services running until `stop`, then cancel every task of the loop."""
         this = asyncio.current_task()
-        with collecting(self._reporters):
+        with collecting(self._reporters), behind_key(self._has_key):
             for service in self._services:
                 service.task = asyncio.create_task(self._supervise(service))
         while not self._stopping:

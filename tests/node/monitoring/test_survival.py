@@ -10,7 +10,7 @@ from raftplug.problems import Problem, columns, problems_in
 from raftplug.wire.obstacle import failures_survived
 from support.deployment import IDS, Deployment
 
-OLD, NEW = "o" * 32, "n" * 32
+OLD, NEW = "a" * 32, "b" * 32
 
 
 def settle(cluster, client):

@@ -80,6 +80,7 @@ def stage(url: str | None) -> Iterator[str]:
                 raise InvalidArgument(
                     "redis-py's Lock needs Lua: install a Redis server, or pip install 'fakeredis[lua]'"
                 )
+        os.environ.pop("RAFTPLUG_KEY_FILE", None)  # It belongs to a deployment.
         os.environ.setdefault("RAFTPLUG_CLUSTER_KEY", secrets.token_hex(32))
         directory = ending.enter_context(tempfile.TemporaryDirectory(prefix="raftplug-"))
         ids = [f"n{number}" for number in (1, 2, 3)]

@@ -15,6 +15,9 @@ class Certificates(Listener):
     """The TLS contexts for incoming and outgoing connections.
 
     This subclasses `Listener` so that the files are reloaded on SIGHUP.  It opens no socket.
+
+    Attributes:
+        removals: how many reloads have removed a CA.  It changes only once the new contexts are in use.
     """
 
     def __init__(self, files: Mapping[str, str]) -> None:
@@ -36,6 +39,7 @@ class Certificates(Listener):
         accepting.minimum_version = dialing.minimum_version = ssl.TLSVersion.TLSv1_3
         accepting.num_tickets = 0
         self._accepting, self._dialing = accepting, dialing
+        self.removals = self._removals
 
     def wrap(self, plain: socket.socket, host: str | None) -> ssl.SSLSocket:
         """Wrap a socket in TLS, without starting the handshake.

@@ -85,6 +85,7 @@ class Tcp(Sockets):
         self._proven: dict[str, list[Link]] = {}  # Authenticated connections, by peer id.
         self._held: dict[str, list[bytes]] = {}  # Messages for nodes that are not connected yet, by node id.
         self._held_bytes = self._ticks = self._loaded_tick = 0
+        self._removals = 0  # The value of `Certificates.removals` when all connections were last closed.
         self._tick_at = self._held_until = 0.0
         self._search_until = math.inf
         self._has_searched = self._has_news = False
@@ -247,6 +248,10 @@ class Tcp(Sockets):
         if self._is_accept_paused and self._listener is not None:
             self._is_accept_paused = False
             self._poller.modify(self._listener.fileno(), POLLIN)
+        if self._certificates is not None and self._removals != self._certificates.removals:
+            self._removals = self._certificates.removals
+            for link in list(self._links.values()):  # Every peer must present its certificate again.
+                self._drop(link, ConnectionAbortedError("a CA was removed"))
         if not self._own.is_client:
             self._find_one_way()
         for link in list(self._links.values()):

@@ -146,7 +146,7 @@ class Stage:
             "--prefix": self._prefix,
         }
         if node in self.pages:
-            arguments["--serve"] = self.pages[node]
+            arguments["--serve"] = f"{self.pages[node]}?insecure=yes"  # The data is made up.
         words = [word for pair in arguments.items() for word in pair]
         self._nodes.start(node, [*words, *more], environment)
         self._killed.discard(node)

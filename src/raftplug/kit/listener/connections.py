@@ -165,6 +165,11 @@ class Listening(socket.socket):
         self.mistakes = Refusals(self.getsockname()[1])
         self.loop = asyncio.get_running_loop()
 
+    def drop_all(self) -> None:
+        """Drop every connection."""
+        for connection in list(self.connections.values()):
+            connection.drop()
+
     def drop_revoked(self, tokens: Tokens) -> None:
         """Drop each connection that has a stream whose token no longer grants the required right."""
         for connection in list(self.connections.values()):
@@ -200,6 +205,5 @@ class Listening(socket.socket):
         """Stop listening, and drop all connections."""
         self.budget.wanted -= self._share
         self._share = 0
-        for connection in list(self.connections.values()):
-            connection.drop()
+        self.drop_all()
         super().close()

@@ -13,8 +13,9 @@ from ipaddress import ip_address
 from typing import Any, Final
 
 from raftplug import reading, urls
-from raftplug._util.expiry import expiries
+from raftplug._util.expiry import certificates_in, expiries
 from raftplug._util.reporters import Certificate, reporting
+from raftplug._util.service_access import is_behind_key
 from raftplug.errors import InvalidArgument
 from raftplug.kit.listener.connections import BACKLOG, Connection, Listening
 from raftplug.kit.listener.credentials import ReloadableContext, Tokens, load_context, read_tokens, reporting_handshakes
@@ -54,7 +55,8 @@ class Listener:
         generation: incremented by each `reload`; use it to invalidate cached access decisions.
 
     Raises:
-        InvalidArgument: an option or file is invalid, or other hosts could connect without authentication or TLS.
+        InvalidArgument: an option or file is invalid, other hosts could connect without authentication or TLS, or the
+            node has a cluster key and local processes could connect without authentication.
     """
 
     def __init__(
@@ -86,6 +88,8 @@ class Listener:
         self._connections: Mapping[tuple[Any, Any], Connection] = {}
         self._listening: Listening | None = None
         self._expiries: tuple[Certificate, ...] = ()
+        self._authorities: frozenset[bytes] = frozenset()
+        self._removals = 0  # How many reloads have removed a certificate from `clients=`.
         self._reload_error = ""
         self.reload()
 
@@ -108,12 +112,19 @@ class Listener:
                 f"{self.host} can be reached from other machines: give {' and '.join(missing)}, use 127.0.0.1, or set "
                 "insecure=yes"
             )
+        if is_behind_key() and given.isdisjoint(("tokens", "clients", "insecure")):
+            raise InvalidArgument(
+                f"the cluster has a key, but any process on this host could use {scheme}:// without one: give the "
+                f"service {' and '.join(missing[:1] if has_tokens else missing)}, or set insecure=yes"
+            )
 
     def reload(self) -> None:
         """Read the token and certificate files again.  Thread-safe.
 
-        If this raises InvalidArgument, all previous tokens and certificates stay in use.
+        If a certificate was removed from `clients=`, all clients are disconnected, and must present theirs again.  If
+        this raises InvalidArgument, all previous tokens and certificates stay in use.
         """
+        is_removal = False
         rights = read_tokens(self.options["tokens"]) if self.options["tokens"] else {}
         if self.tls is not None:
             context = load_context(*(self.options[name] for name in _TLS_FILES))
@@ -122,12 +133,19 @@ class Listener:
             context.sslobject_class = reporting_handshakes(self.refused)
             self.tls.current = context
             self._expiries = expiries(self.options["certificate"], self.options["clients"])
+            authorities = frozenset(certificates_in(self.options["clients"]))
+            is_removal = not self._authorities <= authorities
+            self._authorities = authorities
         self.tokens.replace(rights)
+        self._removals += is_removal
         self.generation += 1
         self._reload_error = ""
-        if (listening := self._listening) is not None and rights:
+        if (listening := self._listening) is not None:
             with suppress(RuntimeError):  # The listener's event loop is closed.
-                listening.loop.call_soon_threadsafe(listening.drop_revoked, self.tokens)
+                if is_removal:  # Before Python 3.13, `ssl` does not tell which CA has vouched for a client.
+                    listening.loop.call_soon_threadsafe(listening.drop_all)
+                elif rights:
+                    listening.loop.call_soon_threadsafe(listening.drop_revoked, self.tokens)
 
     def _problems(self) -> list[Problem]:
         problems = [Problem("reload_failed", f"reload failed: {error}")] if (error := self._reload_error) else []
@@ -225,10 +243,10 @@ def _warn(problem: str) -> None:
 def _options(parts: urls.URL, defaults: Mapping[str, Any]) -> dict[str, Any]:
     if parts.username or parts.password:
         raise InvalidArgument("a user name or password in a service URL has no effect: use tokens=FILE")
-    if "=" in parts.path:
-        raise InvalidArgument("a path in a service URL has no effect: options begin with ?, as in ?tokens=FILE")
     if parts.path.strip("/"):
-        _warn("a path in a service URL has no effect")
+        raise InvalidArgument(
+            "a path in a service URL has no effect: options begin with ?, as in ?group=NAME&tokens=FILE"
+        )
     given: dict[str, Any] = {}
     for name, value in parts.pairs:
         if name in given or not value:

@@ -35,9 +35,11 @@ OTHER_MACHINE: Final = (
 )
 _TLS: Final = "TLS failed: does the server speak TLS on that port? (rediss:// does, redis:// does not)"
 _CLOSED: Final = "the connection was closed: is it a Redis, and is redis:// or rediss:// (TLS) right?"
-# A full server closes the connection before the TLS handshake, so it cannot give its reason.
+# A full server closes the connection before the TLS handshake, so it cannot give its reason.  A server that refuses
+# the client's certificate does give one, but the close can overtake that alert.
 _CLOSED_WITH_TLS: Final = (
-    "the connection was closed: has the server reached its connection limit (maxclients), and does it speak TLS?"
+    "the connection was closed: does the server require a TLS client certificate that it trusts (ssl_certfile, "
+    "ssl_keyfile), has it reached its connection limit (maxclients), and does it speak TLS?"
 )
 _CLOSED_AND_EXPIRED: Final = "the connection was closed, and the TLS client certificate in ssl_certfile has expired"
 _CLOSES: Final = (ssl.SSLEOFError, ssl.SSLZeroReturnError, ConnectionResetError, BrokenPipeError)
