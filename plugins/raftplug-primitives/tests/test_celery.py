@@ -197,6 +197,22 @@ def test_beat_scheduler_without_a_url_reads_the_cluster_from_the_environment(mon
         assert client.group == "jobs"
 
 
+@pytest.mark.parametrize(
+    "setting",
+    [
+        "redis://:hunter2@localhost",
+        "unix:///redis.sock?password=hunter2",
+        ["memory://a", "redis://me:hunter2@localhost"],
+    ],
+)
+def test_beat_scheduler_refuses_a_password_that_celery_report_would_print(setting: Any) -> None:
+    app = Celery("shop", set_as_current=False)
+    app.conf.raftplug_redis = setting
+    with pytest.raises(ImproperlyConfigured, match="variable RAFTPLUG_REDIS") as caught:
+        Scheduler(app, lazy=True)
+    assert "hunter2" not in str(caught.value)
+
+
 def test_beat_scheduler_raises_improperly_configured_without_raftplug_redis() -> None:
     with pytest.raises(ImproperlyConfigured, match="raftplug_redis is missing"):
         Scheduler(Celery("shop", set_as_current=False), lazy=True)

@@ -3,7 +3,7 @@
 import random
 import shutil
 import socket
-from contextlib import closing
+from contextlib import closing, suppress
 from uuid import uuid4
 
 import beanstalkd_oracle
@@ -66,6 +66,24 @@ def test_put_delay_ttr_and_reserve_timeout_expire(processes, port, connect):
     assert "timeouts: 1" in second(f"stats-job {id}")
     assert [first(f"delete {id}"), second(f"delete {id}")] == ["NOT_FOUND", "DELETED"]
     assert first("reserve-with-timeout 1") == "TIMED_OUT"
+
+
+@pytest.mark.parametrize(
+    "head",
+    [
+        "POST / HTTP/1.1\r\nHost: 127.0.0.1\r\n",
+        # A page can make the request line and the Host header too long to be looked at.
+        f"POST /{'a' * 40_000} HTTP/1.1\r\nHost: {'a' * 240}.example\r\nContent-Length: 99\r\n",
+    ],
+    ids=["short", "long"],
+)
+def test_http_request_closes_the_connection_and_runs_no_command(port, connect, head):
+    wire = connect()
+    with socket.create_connection(("127.0.0.1", port), 60) as browser, suppress(ConnectionError):
+        browser.sendall(f"{head}\r\nuse {connect.tube}\r\nput 0 0 60 4\r\npage\r\nquit\r\n".encode())
+        with browser.makefile("rb") as replies:
+            assert b"USING" not in replies.read()
+    assert wire("peek-ready") == "NOT_FOUND"
 
 
 @on_both

@@ -1,4 +1,4 @@
-"""Tests for the warnings about Celery TLS settings that verify less than the user may expect."""
+"""Tests for Celery TLS settings that could verify less than the user may expect."""
 
 import ssl
 
@@ -29,11 +29,9 @@ def test_unverified_certificate_is_warned_about_once_unless_explicitly_requested
 
 
 @pytest.mark.parametrize(
-    ("tls", "count"), [({}, 1), ({"ssl_check_hostname": False}, 0), ({"ssl_cert_reqs": "none"}, 0)]
+    ("tls", "verifies"), [({}, True), ({"ssl_check_hostname": False}, False), ({"ssl_cert_reqs": "none"}, False)]
 )
-def test_unverified_host_name_is_warned_about_unless_explicitly_requested(caplog, monkeypatch, tls, count):
-    monkeypatch.setattr(redis, "SSLConnection", lambda ssl_check_hostname=False: None)  # The default of redis-py 5.
+def test_host_name_is_verified_with_a_credential_provider_whatever_the_default_of_redis_py(tls, verifies):
     login = {"credential_provider": redis.UsernamePasswordCredentialProvider("a", "b")}
-    (server,) = servers.translate("raftplug+rediss://localhost", {}, tls, login)
-    server.pool()
-    assert caplog.text.count("host name") == count
+    (server,) = servers.translate("raftplug+rediss://localhost", {}, tls or True, login)
+    assert server.pool().connection_kwargs["ssl_check_hostname"] is verifies

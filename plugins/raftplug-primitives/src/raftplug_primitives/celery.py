@@ -6,6 +6,8 @@ celery -A shop beat -S raftplug_primitives.celery:Scheduler
 from __future__ import annotations
 
 import logging
+import re
+import ssl
 import threading
 import time
 from collections.abc import Mapping
@@ -34,6 +36,8 @@ _logger = logging.getLogger("raftplug.primitives")
 
 TOKEN: Final = "raftplug_token"
 """The name of the task header that carries the sending process's fencing token."""
+# A password in the login or the options of a URL, or in the arguments that a redis-py pool shows unmasked.
+_PASSWORD: Final = re.compile(r"://[^/:@]*:[^/]+@|password=(?!None\b|<REDACTED>)[^&,)']")
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _PAUSE_S: Final = 1.0
 """Seconds to pause after a failed request."""
@@ -59,7 +63,8 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery ships no types.
       group need different names.
 
     Raises:
-        ImproperlyConfigured: `raftplug_redis` is missing, and the environment does not specify a cluster either.
+        ImproperlyConfigured: `raftplug_redis` has a password, which Celery's reports would print; or it is missing, and
+            the environment does not specify a cluster either.
     """
 
     _election: Election
@@ -70,6 +75,11 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery ships no types.
         """Read the settings, and check that the Celery internals on which this class relies have not changed."""
         if not app.conf.get("raftplug_redis"):
             _require_environment()
+        elif _PASSWORD.search(repr(app.conf.raftplug_redis)):
+            raise ImproperlyConfigured(
+                "raftplug_redis has a password, which `celery report` and `celery inspect conf` would print: remove "
+                "the setting, and put the URL into the environment variable RAFTPLUG_REDIS"
+            )
         are_unchanged(
             "celery.beat:Scheduler",
             *("_heap", "_ensure_connected(self)", "populate_heap(self)", "producer", "connection"),
@@ -275,6 +285,8 @@ def _server(conf: Any) -> Any:
     tls = dict(tls)
     if isinstance(level := tls.get("ssl_cert_reqs"), str):
         tls["ssl_cert_reqs"] = level.lower().removeprefix("cert_")
+    # redis-py verifies the host name by default only from 6.0 on.
+    tls.setdefault("ssl_check_hostname", tls.get("ssl_cert_reqs", "required") not in (None, "none", ssl.CERT_NONE))
     return redis.ConnectionPool.from_url(url, connection_class=redis.SSLConnection, protocol=3, **tls)
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from typing import Final, cast
 
 from raftplug.kit.listener import Listener
@@ -10,6 +11,8 @@ from raftplug_queue.beanstalkd.front import Front
 from raftplug_queue.beanstalkd.session import Session
 from raftplug_queue.beanstalkd.syntax import MAX_LINE, BadLine, parse
 
+# An HTTP request line or header.  A long line may be discarded unseen, but a browser sends several short headers.
+_HTTP: Final = re.compile(r"[A-Z]+ \S+ HTTP/\d|[A-Za-z-]+:")
 _READ_AHEAD: Final = 16 << 10
 _SMALL_BODY: Final = 16 << 10
 _BODY_BUDGET: Final = 64 << 20  # The total size of the bodies above `_SMALL_BODY` that a node receives at once.
@@ -107,6 +110,10 @@ class Connection(asyncio.BufferedProtocol):
             return False
         line = self._buffer[:end].decode("latin-1")
         del self._buffer[: end + 2]
+        if _HTTP.match(line):  # Any web page can make a browser send a request whose body holds commands.
+            self._listener.refused("a client sends HTTP to the beanstalkd port")
+            self._transport.close()
+            return True
         try:
             if self._is_overlong:
                 self._is_overlong = False

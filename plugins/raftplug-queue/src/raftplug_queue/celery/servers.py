@@ -69,8 +69,8 @@ class WithObjects:
         arguments = redis.connection.parse_url(single) | self.objects  # type: ignore[no-untyped-call]
         if _PROVIDER in arguments:
             arguments |= {_PROVIDER: _provider(arguments[_PROVIDER]), "username": None, "password": None}
-        if has_tls and arguments.get("ssl_cert_reqs") != "none" and not _knows_hostname_check(arguments):
-            _warn("the host name in the Redis's certificate is not verified: set ssl_check_hostname to True or False")
+        if has_tls:  # redis-py verifies the host name by default only from 6.0 on.
+            arguments.setdefault("ssl_check_hostname", arguments.get("ssl_cert_reqs") != "none")
         if not kind:
             return redis.ConnectionPool(**arguments)
         arguments.pop("connection_class", None)
@@ -128,12 +128,6 @@ def _warn_of_unset_level(tls: Any, url: str) -> None:
     options = {**(tls if isinstance(tls, Mapping) else {}), **dict(parse_qsl(url.partition("?")[2]))}
     if options.get("ssl_cert_reqs", "") in (None, "None"):
         _warn('ssl_cert_reqs is None, so the certificate of the Redis is not verified: set it to "required" or "none"')
-
-
-def _knows_hostname_check(arguments: Mapping[str, Any]) -> bool:
-    """Return whether the user has set `ssl_check_hostname`, or redis-py enables it by default (6.0 and later)."""
-    name = "ssl_check_hostname"
-    return name in arguments or bool(inspect.signature(redis.SSLConnection).parameters[name].default)
 
 
 @cache
