@@ -19,6 +19,7 @@ number of keys, and shows that the dump is complete.  Version 2 added these line
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Iterable, Iterator
 from typing import Any, Final, NamedTuple
 
@@ -30,6 +31,8 @@ from raftplug_kv.encoding import decoded, encoded, plain, to_json, utf8
 
 FORMAT: Final = "raftplug-kv"
 VERSION: Final = 2
+HEADER_START: Final = re.compile(rb'(\xef\xbb\xbf)?\s*\{\s*"format"\s*:\s*"raftplug-kv"')
+"""Matches the first bytes of a dump."""
 
 
 class Item(NamedTuple):

@@ -27,6 +27,13 @@ def read(document: Any, omitted: Counter[str]) -> Iterator[Item]:
         raise InvalidArgument("unknown format: expected a kv dump, `etcdctl get -w json` or `consul kv export`")
     if is_etcd and document.get("more"):
         raise InvalidArgument('the etcd export is incomplete ("more": true): export it again without a limit')
+    # etcd leaves out an empty value, so loading an export without values would empty every key.
+    has_values = any(type(row) is not dict or row.get("value") is not None for row in rows)
+    if is_etcd and (rows or document.get("count")) and not has_values:
+        raise InvalidArgument(
+            "the etcd export has no values: export it again without --keys-only or --count-only; if all values really "
+            'are empty, add "value": "" to one entry'
+        )
     seen: set[bytes] = set()
     for number, row in enumerate(rows, 1):
         where = f"entry {number}"
