@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+import time
 import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
@@ -15,6 +16,7 @@ from raftplug_kv import KV, DistributedDict
 from served import Served, ask, served, wait_until_ready
 
 from raftplug import Client, Gauge, Node, StateMachine
+from raftplug.testing import NodeProcesses
 from raftplug.transport.embedded_server import EmbeddedServer
 from support.extras import import_large
 
@@ -250,3 +252,91 @@ def test_page_reports_that_redis_has_reached_maxmemory(tmp_path: Path, browser: 
         finally:
             for id in list(cluster.nodes):
                 cluster.stop(id)
+
+
+def test_page_loads_the_remaining_keys_when_all_shown_keys_are_deleted(tmp_path, browser):
+    with served(tmp_path) as cluster:
+        ask(f"{cluster.urls['n1']}/key", {f"k/{number:03}": "1" for number in range(300)})
+        page = opened(browser, cluster.urls["n1"])
+        page.fill("#prefix", "k/")
+        see(page, "#count", "300")
+        see(page, "#live", "live, revision")
+        KV(cluster.nodes["n1"]).delete(b"k/000", b"k/250")
+        see(page, "#keys tbody tr:first-child", "k/250")
+        expect(page.locator("#keys tbody tr")).to_have_count(50)
+        expect(page.locator("#count")).to_have_text("50")
+        page.close()
+
+
+@pytest.fixture
+def processes(tmp_path):
+    """Three node processes that serve HTTP, with their URLs in the attribute `urls`."""
+    urls = {f"n{number}": f"http://127.0.0.1:{port}" for number, port in enumerate(free_ports(3), 1)}
+    with NodeProcesses("kv", directory=tmp_path, options=lambda id: ["--serve", urls[id]]) as cluster:
+        cluster.urls = urls
+        yield cluster
+
+
+def test_page_says_that_it_is_out_of_date_and_links_to_other_nodes_if_its_node_hangs_or_dies(processes, browser):
+    page = opened(browser, processes.urls["n1"])
+    for fail in (processes.pause, processes.kill):
+        see(page, "#quorum", "3 of 3 nodes up")
+        see(page, "#live", "live, revision")
+        fail("n1")
+        see(page, "#headline", "This page is out of date")
+        assert page.title() == "Out of date · raftplug"
+        assert page.inner_text("#live") == "not live" and "nodes up" not in page.inner_text("body")
+        links = [each.get_attribute("href") for each in page.locator("#elsewhere a").all()]
+        assert links == [processes.urls["n2"], processes.urls["n3"]]
+        if fail == processes.pause:
+            processes.resume("n1")
+    page.close()
+
+
+def test_page_says_that_the_cluster_cannot_be_reached_while_redis_is_down(processes, browser):
+    page = opened(browser, processes.urls["n2" if processes.leader() == "n1" else "n1"])
+    see(page, "#quorum", "3 of 3 nodes up")
+    page.evaluate("""() => {
+      const headline = document.querySelector("#headline");
+      window.headlines = [];
+      new MutationObserver(() => headlines.push(headline.textContent)).observe(headline, { childList: true });
+    }""")
+    processes.server.kill()
+    see(page, "#headline", "The cluster cannot be reached")
+    assert "leads" not in [each.strip() for each in page.evaluate("headlines")]
+    processes.server.restart()
+    see(page, "#quorum", "3 of 3 nodes up")
+    page.close()
+
+
+def test_open_status_stream_and_page_follow_the_cluster_after_their_node_was_suspended(processes, browser):
+    """The suspension outlasts the 5 s after which a node stops polling another group that nobody asks for."""
+    options = ["--group", "default=kv", "--group", "other=kv", "--bootstrap", "--peers", "n1,n2,n3"]
+    for id, url in processes.urls.items():
+        processes.kill(id)
+        processes.launch(
+            id,
+            "node",
+            "--id",
+            id,
+            "--url",
+            processes.url,
+            "--serve",
+            url,
+            "--data-dir",
+            str(processes.directory / id),
+            *options,
+        )
+    processes.wait_for(*processes.urls)
+    page = opened(browser, f"{processes.urls['n1']}/?group=other")
+    see(page, "#quorum", "3 of 3 nodes up")
+    request = urllib.request.Request(
+        f"{processes.urls['n1']}/status?group=other", None, {"Accept": "text/event-stream"}
+    )
+    with urllib.request.urlopen(request, timeout=60) as stream:
+        with processes.paused("n1"):
+            time.sleep(7)
+        processes.server.kill()
+        assert any(b'"is_unreachable":true' in line for line in stream)
+    see(page, "#headline", "The cluster cannot be reached")
+    page.close()

@@ -54,6 +54,7 @@ class Cluster:
     - `gauges`, `gauge_count`, `gauge_errors`: the first 200 gauges of this node's state machines.
     - `at`: the Unix time of the sample, in milliseconds.
     - `is_served`: whether this is the group on which the service's other routes operate.
+    - `is_unreachable`: whether no node has answered the poll, so that the sample has only this node's own view.
 
     `GET /status?group=NAME` returns the same for another group of the cluster, with fewer fields in `nodes`.
 
@@ -88,7 +89,7 @@ class Cluster:
         """Return the newest status sample.  If polling was not running, start it and wait for its first result."""
         self._want()
         while not self._samples:
-            await self._news.wait()
+            await self._await_news()
         return self._samples[-1][1]
 
     async def addresses(self) -> Mapping[Any, str]:
@@ -141,7 +142,18 @@ class Cluster:
                 if number > last:
                     last = number
                     yield event(sample, number)
-            await self._news.wait()
+            if not self._samples or self._samples[-1][0] == last:
+                await self._await_news()
+
+    async def _await_news(self) -> None:
+        """Wait for the next sample, or for a short time.
+
+        The wait is limited because polling may end meanwhile, for example if this process is suspended for longer than
+        the idle timeout.  It is then started again.
+        """
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(self._news.wait(), _INTERVAL_S)
+        self._want()
 
     def _want(self) -> None:
         """Record that a client wants the status: start polling if necessary, and postpone the timeout that stops it."""
@@ -224,7 +236,7 @@ class Cluster:
         row.update(columns([*problems_in(row), problem]))
         quorum = {"needed": len(row.get("voters", ())) // 2 + 1, "reachable": 1}
         known = {name: row.get(name) for name in ("machine", "leader", "term", "obstacle")}
-        return {"group": self._group, **known, "quorum": quorum, "nodes": [row]}
+        return {"group": self._group, **known, "quorum": quorum, "nodes": [row], "is_unreachable": True}
 
     def _complete(self, found: Json) -> Json:
         """Convert the group status `found`, in the format of `Client.status`, to a /status response.
@@ -277,6 +289,7 @@ class Cluster:
             "group_count": count,
             "at": time.time_ns() // 1_000_000,
             "is_served": True,
+            "is_unreachable": found.get("is_unreachable", False),
         }
 
 

@@ -6,6 +6,8 @@ const PAGE = 100; // How many keys are shown at first, and added by each "Show m
 const WINDOWS_S = [30, 120]; // The shortest and the longest time span that the plots show.
 const GROUPS = 10; // How many groups are shown at first.
 const HEADLINES = { no_quorum: "Waiting for quorum", no_leader: "Electing a leader" }; // By the obstacle's code.
+const SILENCE_MS = 4000; // The page is out of date after this long without a sample. A slow poll takes about 2 s.
+const REMEMBERED = 200; // More samples than the server repeats on a new connection.
 const LONG = 120; // Longer values are collapsed.
 const CHOSEN = new URLSearchParams(location.search).get("group"); // Null for the group that is served.
 const queryOf = (group) => (group ? `?${new URLSearchParams({ group })}` : "");
@@ -162,14 +164,19 @@ function showPlot(plot) {
   );
 }
 
+function headline({ is_unreachable: isUnreachable, obstacle, leader, group, group_count: count }) {
+  if (isUnreachable) return "The cluster cannot be reached";
+  if (obstacle) return HEADLINES[obstacle.code] ?? "Writes have stopped";
+  return leader.id === "" ? "No leader is known" : `${leader.id} leads${count > 1 ? ` ${group}` : ""}`;
+}
+
 function showSummary(now) {
   const { needed, reachable } = now.quorum;
   const { obstacle } = now;
   const spare = now.survives;
   const more = spare > 0 ? `survives ${spare} more failure${spare > 1 ? "s" : ""}` : "survives no more failures";
   write($("#group"), now.cluster ? `${now.cluster} · ${now.group}` : now.group);
-  const leads = `${now.leader.id} leads${now.group_count > 1 ? ` ${now.group}` : ""}`;
-  write($("#headline"), obstacle ? (HEADLINES[obstacle.code] ?? "Writes have stopped") : leads);
+  write($("#headline"), headline(now));
   const term = `term ${number(now.term ?? 0)}`;
   const up = reachable === null || now.nodes.length < needed ? [] : [`${reachable} of ${now.nodes.length} nodes up`];
   write($("#quorum"), [term, ...up, obstacle?.text ?? (up.length ? more : "only this node's view")].join(" · "));
@@ -307,9 +314,17 @@ function showGauges({ gauges, gauge_count: count, gauge_errors: errors }) {
   );
 }
 
-let drawing = 0;
+let [drawing, watchdog, heardAt, seen] = [0, 0, null, []];
+let others = []; // The other nodes, as of the last sample that listed them.
+
 function takeSample(now) {
   if (CHOSEN && now.is_served) return location.replace("/"); // The served group's page also shows the keys.
+  if (seen.includes(now.at)) return; // A new connection repeats the recent samples, which says nothing about now.
+  seen = [...seen.slice(-REMEMBERED), now.at];
+  heardAt = new Date();
+  clearTimeout(watchdog);
+  watchdog = setTimeout(reconnect, SILENCE_MS);
+  if (!now.is_unreachable) others = now.nodes.filter(({ id }) => id !== now.me.id);
   samples = [...samples.filter((each) => now.at - each.at <= 1000 * WINDOWS_S[1] && each.at < now.at), now];
   cancelAnimationFrame(drawing); // If several samples arrive together, draw only the last.
   drawing = requestAnimationFrame(() => {
@@ -328,11 +343,28 @@ function connected(is) {
   document.body.classList.toggle("stale", !is);
   const node = samples.at(-1)?.me.id;
   write($("#connection"), is ? `as ${node} sees it` : "no connection");
+  showLive();
+  $("#elsewhere").hidden = is || !others.length;
+  if (is || !heardAt) return;
+  cancelAnimationFrame(drawing);
+  document.title = "Out of date · raftplug";
+  write($("#headline"), "This page is out of date");
+  write($("#quorum"), `${node} has sent nothing since ${heardAt.toLocaleTimeString()}. All figures are from then.`);
+  $("#alarm").hidden = true;
+  const link = ({ id, url }) => (url ? make("a", { href: url + queryOf(CHOSEN) }, `${id}`) : `${id}`);
+  const nodes = others.map(({ id, url }) => ({ id, url }));
+  fill($("#elsewhere"), nodes, (other, at) => make("span", {}, at ? ", " : "Try another node: ", link(other)));
 }
 
 // -- keys -------------------------------------------------------------------------------------------------------------
 
 let [keys, limit, total, isPart, planned] = [new Map(), PAGE, 0, false, 0];
+
+let liveText = "";
+
+function showLive() {
+  write($("#live"), document.body.classList.contains("stale") ? "not live" : liveText);
+}
 
 /** Fetch the first `limit` keys with a prefix, and the total number of matches, from this node's local state. */
 async function list(prefix, limit, signal) {
@@ -356,12 +388,17 @@ function takeChange({ revision, set, deleted }) {
     const isOpen = keys.get(key)?.row?.querySelector("details")?.open;
     if (last === null || key <= last) keys.set(key, { value, revision, isOpen, changed: true });
   }
-  $("#live").textContent = `live, revision ${number(revision)}`;
+  liveText = `live, revision ${number(revision)}`;
+  showLive();
   planned ||= setTimeout(showChanges, 200);
 }
 
 /** Redraw the keys after changes. If only some of the keys are loaded, fetch the total count from the server. */
 async function showChanges() {
+  if (isPart && keys.size < limit) {
+    planned = 0;
+    return browse(); // Loaded keys were deleted, so keys that are not loaded take their place.
+  }
   isPart ||= keys.size > 2 * limit;
   if (isPart) keys = new Map(sorted().slice(0, limit));
   const shown = keys;
@@ -423,9 +460,16 @@ async function browse() {
       $("#browser").hidden = error.status === 400; // The group has another state machine.
     }
     if (signal.aborted || $("#browser").hidden) return;
-    $("#live").textContent = "not live";
+    liveText = "not live";
+    showLive();
     await pause(1000);
   }
+}
+
+/** Give up on streams that have gone silent: a node that hangs, or whose host has vanished, does not close them. */
+function reconnect() {
+  if (!document.body.classList.contains("stale")) connected(false);
+  run();
 }
 
 /** Restart the streams, or stop them while the page is hidden: a browser allows few connections to one server. */
