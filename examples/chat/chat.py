@@ -13,7 +13,7 @@ from pathlib import Path
 from uuid import uuid4
 
 import uvicorn
-from raftplug_kv import AsyncKV, KeyValue
+from raftplug_kv import AsyncKV, KeyValue, compare, put
 from raftplug_kv.client import prefix_end
 from starlette.applications import Starlette
 from starlette.responses import FileResponse
@@ -21,6 +21,9 @@ from starlette.routing import Route, WebSocketRoute
 from starlette.websockets import WebSocket
 
 from raftplug import Client, Node
+from raftplug.errors import ClusterError, RaftplugError
+
+RETRY_S = 0.5
 
 
 class Chat:
@@ -36,19 +39,38 @@ class Chat:
         listening = asyncio.create_task(self._listen(socket, room, int(socket.query_params.get("after", 0))))
         try:
             async for text in socket.iter_text():
-                await self._kv.put(room + uuid4().bytes, text.encode())
+                await self._store(socket, room + uuid4().bytes, text)
         finally:
             listening.cancel()
 
+    async def _store(self, socket: WebSocket, key: bytes, text: str) -> None:
+        """Store a message, however long the cluster is away.  Tell the browser if the cluster refuses it."""
+        # An attempt that has timed out may have succeeded.  Writing the key again would show the message twice.
+        is_new = compare(key, "VERSION", "EQUAL", 0)
+        while True:
+            try:
+                await self._kv.txn([is_new], success=[put(key, text.encode())])
+                return
+            except ClusterError:
+                await asyncio.sleep(RETRY_S)
+            except RaftplugError as error:
+                await socket.send_json({"text": text, "error": str(error)})
+                return
+
     async def _listen(self, socket: WebSocket, room: bytes, after: int) -> None:
         """Send the room's messages after revision `after`: first the stored ones, then each new one as it arrives."""
-        now = await self._kv.revision()
-        log = await self._kv.prefix(room, revision=now)
-        for message in sorted(log, key=lambda each: each.mod_revision):
-            if message.mod_revision > after:
-                await self._send(socket, message)
-        async for event in self._kv.watch(room, prefix_end(room), now + 1):
-            await self._send(socket, event.kv)
+        while True:
+            try:
+                now = await self._kv.revision()
+                for message in sorted(await self._kv.prefix(room, revision=now), key=lambda each: each.mod_revision):
+                    if message.mod_revision > after:
+                        await self._send(socket, message)
+                after = max(after, now)
+                async for event in self._kv.watch(room, prefix_end(room), after + 1):
+                    await self._send(socket, event.kv)
+                    after = event.kv.mod_revision
+            except RaftplugError:  # For example, Redis is down.
+                await asyncio.sleep(RETRY_S)
 
     async def _send(self, socket: WebSocket, message: KeyValue) -> None:
         await socket.send_json({"revision": message.mod_revision, "text": message.value.decode()})
