@@ -6,6 +6,7 @@
 import json
 import os
 import random
+import re
 import shutil
 import sys
 import time
@@ -29,6 +30,7 @@ from raftplug.cli.replaying.replayer import Replayer
 from raftplug.cli.replaying.span import Span
 from raftplug.client.backup_origin import clusters_of
 from raftplug.errors import InvalidArgument, LocalFailure, MachineFailed, RaftplugError
+from raftplug.node.start.recovery import recover
 from raftplug.storage.archive.files import Contents, Source, write_file
 from raftplug.storage.archive.reader import ArchiveReader
 from support.deployment import IDS, Deployment, Ledger
@@ -121,7 +123,7 @@ def test_restore_replays_up_to_the_given_index_or_time_or_to_the_archives_end(si
 
 
 @pytest.mark.parametrize("is_still_ahead", [True, False])
-def test_restore_warns_if_it_ends_at_an_entry_that_a_wrong_clock_has_dated_too_late(site, is_still_ahead, monkeypatch):
+def test_restore_refuses_to_end_at_an_entry_that_a_wrong_clock_has_dated_too_late(site, is_still_ahead, monkeypatch):
     """The leader's clock was a year ahead while it logged "two".  Only the later entries show that after the year."""
     two, three, four = map(site.entry, ("two", "three", "four"))
     wrong_us = two.time_us + 365 * 86_400 * 10**6
@@ -129,12 +131,38 @@ def test_restore_warns_if_it_ends_at_an_entry_that_a_wrong_clock_has_dated_too_l
     monkeypatch.setattr(point_in_time, "time", Mock(wraps=time, time_ns=lambda: 1000 * now_us))
     site.entries = [each._replace(time_us=wrong_us) if each is two else each for each in site.entries]
     site.rearchive()
-    result = site.restore("--before", shown_time(four.time_us))
+    assert "--allow-incomplete" in site.refusal("--before", shown_time(four.time_us), "--save", site.root / "saved")
+    result = site.restore("--before", shown_time(four.time_us), "--allow-incomplete")
     assert site.state(result) == ["one"]
     assert f"; the next entry is dated {shown_time(wrong_us)}" in result.stdout
     sign = "which is in the future" if is_still_ahead else f"although entry {three.index} is dated before your point"
     assert f"warning: group a ends before entry {two.index}, dated {shown_time(wrong_us)}, {sign}" in result.stderr
     assert site.state(site.restore("--before", four.index, name="advised"), name="advised") == ["one", "two", "three"]
+
+
+def test_restore_refuses_an_archive_that_ends_before_the_backup(site):
+    for index, path in site.rearchive().items():
+        if index >= site.base:
+            os.unlink(path)
+    assert re.search("does not reach the backup.*--allow-incomplete", site.refusal())
+    assert site.state(site.restore("--allow-incomplete")) == ["one"]
+
+
+def test_restore_refuses_history_that_a_recovery_has_abandoned_unless_the_point_precedes_the_recovery(site):
+    recover(site.root / "n1", "n1")
+    site.start("n1").write("after the recovery")
+    site.forget_clients()
+    site.stop()
+    assert re.search("abandoned history.*--allow-incomplete", site.refusal())
+    assert site.state(site.restore("--allow-incomplete")) == ["one", "two", "three", "four"]
+    earlier = site.restore("--before", shown_time(site.entry("three").time_us), name="earlier")
+    assert site.state(earlier, name="earlier") == ["one", "two"]
+
+
+def test_restore_with_an_archive_refuses_a_missing_configured_group_before_it_replays(site):
+    (site.root / "raftplug.toml").write_text('[raftplug]\ngroups = {a = "kv", b = "kv"}')
+    env = {"RAFTPLUG_CONFIG": str(site.root / "raftplug.toml")}
+    assert "would start empty: b" in site.refusal("--save", site.root / "saved", env=env)
 
 
 def test_restore_to_a_time_shows_the_time_of_the_first_excluded_entry_and_ignores_a_later_gap(site, monkeypatch):

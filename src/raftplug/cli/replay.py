@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import os
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, redirect_stdout, suppress
 from typing import Any
 
@@ -33,12 +33,14 @@ def replayed(
     machine: str | None,
     pairs: Sequence[str],
     save: str | None,
+    allows_incomplete: bool,
+    check: Callable[[Sequence[Backup]], None],
 ) -> Iterator[tuple[str, list[Span]]]:
     """Replay the archives onto the backups in `files`, and write the resulting states to a new backup.
 
     Yields the path of that backup, for the caller to restore inside the block, and how far each group was replayed.
     `groups` maps each selected group to its state machine, or to "" if none was named.  `pairs` holds the values of
-    --machine-option.
+    --machine-option.  `check` is called with the groups' backups before anything is replayed, and may refuse them.
     """
     if save is not None:
         _check_new_file(save, directory)
@@ -48,6 +50,7 @@ def replayed(
         with output.progress("check of the backup") as progress:
             found = open_all(files, directory, stack, progress)
         backups = chosen_groups(found, list(groups) or None)
+        check(backups)
         clusters = clusters_of(found, archive)
         given = options.machine_options(pairs, next(iter(groups), backups[0].group))
         if unknown := given.keys() - {each.group for each in backups}:
@@ -63,6 +66,7 @@ def replayed(
             stack,
             machine_of=machine_of,
             accepts_changes=bool(Settings.load().accept_changed_outcomes),
+            allows_incomplete=allows_incomplete,
             progress=functools.partial(steady_progress, unit="entries"),
             warn=lambda text: output.note(f"warning: {text}"),
         )

@@ -5,10 +5,12 @@ from __future__ import annotations
 import os
 import shlex
 import sys
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import ExitStack
 from datetime import datetime
+from functools import partial
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import click
 from click.core import ParameterSource
@@ -18,6 +20,9 @@ from raftplug._base.settings import CONFIG_VARIABLE, Settings
 from raftplug._util.points import microseconds, parse_point, shown_time
 from raftplug.cli import options, output
 from raftplug.errors import InvalidArgument
+
+if TYPE_CHECKING:
+    from raftplug.client.backup import Backup
 
 
 def _machines_by_group(ctx: click.Context, parameter: click.Parameter, values: tuple[str, ...]) -> dict[str, str]:
@@ -88,6 +93,12 @@ def _machines_by_group(ctx: click.Context, parameter: click.Parameter, values: t
     metavar="FILE",
     help="Also save the replayed state as a backup, which the other hosts can restore without the archive.",
 )
+@click.option(
+    "--allow-incomplete",
+    is_flag=True,
+    help="Restore even if the result lacks writes: the archive ends before the backup, continues in another cluster "
+    "after a recovery or a restore, or has timestamps from a wrong clock.",
+)
 @options.as_json
 def command(
     id: Id,
@@ -100,6 +111,7 @@ def command(
     machine: str | None,
     pairs: tuple[str, ...],
     save: str | None,
+    allow_incomplete: bool,
     as_json: bool,
 ) -> None:
     """Create a node's data directory from a backup.
@@ -107,7 +119,8 @@ def command(
     FILE is the output of `raftplug backup`, or - for standard input. If you give several files, they must hold
     different groups. Run this command for every node of the new cluster, with the same files and --peers, then start
     the nodes with all restored groups. Stop the original cluster first, or use a different Redis server or --prefix:
-    restored nodes refuse to run alongside a cluster that still works.
+    restored nodes refuse to run alongside a cluster that still works. If the backup lacks a configured group, nothing
+    is restored unless --group names the groups.
 
     The restored cluster has a new cluster ID, and a client sticks to the first cluster that it found. Therefore
     restart every client that was running before the restore.
@@ -150,6 +163,8 @@ def command(
                 machine=machine,
                 pairs=pairs,
                 save=save,
+                allows_incomplete=allow_incomplete,
+                check=partial(_require_configured_groups, only),
             )
             path, spans = stack.enter_context(replay)
             sources = [path]
@@ -161,7 +176,14 @@ def command(
                     reached[span.backup.group]["next_time"] = shown_time(span.next_us)
         progress = stack.enter_context(output.progress(f"restore of {id}"))
         restored = restore(
-            sources, data_dir, id=id, peers=peers, group=list(only) or None, settings=Settings.load(), progress=progress
+            sources,
+            data_dir,
+            id=id,
+            peers=peers,
+            group=list(only) or None,
+            settings=Settings.load(),
+            progress=progress,
+            check=partial(_check_backups, only, is_replayed=bool(archives)),
         )
     shown_point = shown_time(microseconds(point)) if isinstance(point, datetime) else point
     if (old := set(map(str, restored.old_voters))) and old != set(map(str, peers)):
@@ -201,6 +223,25 @@ def command(
         click.echo(f"start it: {_start_command(id, data_dir, machines)}")
 
 
+def _check_backups(only: Collection[str], backups: Sequence[Backup], is_replayed: bool) -> None:
+    """Refuse backups that lack a configured group, and warn if they are not at one consistent cut."""
+    from raftplug.client.backup import missing_cut
+
+    _require_configured_groups(only, backups)
+    if len(backups) > 1 and not is_replayed and (no_cut := missing_cut(backups)):
+        output.note(f"warning: the backup has no consistent cut, so messages between its groups may be lost: {no_cut}")
+
+
+def _require_configured_groups(only: Collection[str], backups: Sequence[Backup]) -> None:
+    """Refuse a restore after which the node would serve a group empty, unless --group has named the groups."""
+    groups = [each.group for each in backups]
+    if not only and (lacking := _configured_groups().keys() - groups):
+        raise InvalidArgument(
+            f"the backup lacks these configured groups, which would start empty: {listed(lacking)}; give backups of "
+            f"all groups, or accept that by naming each group to restore, as in --group {groups[0]}"
+        )
+
+
 def _start_command(id: Id, data_dir: Path, restored: Mapping[str, str | None]) -> str:
     """Return the command that starts the restored node.  It ends with "…" if the operator has to add options.
 
@@ -224,8 +265,7 @@ def _start_command(id: Id, data_dir: Path, restored: Mapping[str, str | None]) -
 def _configured_groups() -> dict[str, str]:
     """Return the groups in the node's configuration, each with its state machine or "".
 
-    The result is empty if that setting is invalid.  The restore has already succeeded, so it is left to the node to
-    report an invalid setting.
+    The result is empty if that setting is invalid.  It is left to the node to report that.
     """
     config = options.configuration()
     try:

@@ -13,7 +13,7 @@ import os
 import shutil
 import tempfile
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, BinaryIO, Final, cast
 
@@ -71,6 +71,7 @@ def restore(
     group: str | Sequence[str] | None = None,
     settings: Settings | None = None,
     progress: Progress = ignore,
+    check: Callable[[Sequence[Backup]], None] = lambda backups: None,
 ) -> Restored:
     """Create the data directory for one node of a new cluster from a backup.
 
@@ -86,6 +87,7 @@ def restore(
         group: the group or groups to restore; None restores all.
         settings: only `snapshot_piece_bytes` is used.
         progress: called with the number of bytes done and the total number of bytes.
+        check: called with the verified backups of the groups before anything is written, and may refuse them.
 
     Raises:
         MalformedMessage: the file is corrupt, or is not a backup.
@@ -98,6 +100,7 @@ def restore(
         files = file if isinstance(file, list | tuple) else [cast(File, file)]
         found = open_all(files, directory, stack, progress)
         backups = chosen_groups(found, [group] if isinstance(group, str) else group)
+        check(backups)
         configuration = core.Configuration(voters).plain()
         ids = sorted(restored_cluster(backup.group, voters, _as_on_every_host(backup)) for backup in backups)
         uuid = ids[0] if len(ids) == 1 else hashlib.blake2b(b"".join(ids), digest_size=16).digest()

@@ -29,7 +29,7 @@ from raftplug.client.restore import open_all
 from raftplug.errors import InvalidArgument, MachineFailed, RaftplugError
 from raftplug.rehearsal.replica import LocalReplica, Machine
 from raftplug.storage.archive.files import ArchiveFile
-from raftplug.storage.archive.inspection import about_unread, reaches
+from raftplug.storage.archive.inspection import about_unread, begins_before, reaches
 from raftplug.storage.archive.reader import ArchiveError, ArchiveReader
 from raftplug.storage.filesystem import missing, os_errors
 from raftplug.storage.snapshot_format import Reader
@@ -56,6 +56,7 @@ class PointInTime:
         stack: removes the scratch files when it closes.
         machine_of: returns a group's state machine and its options.
         accepts_changes: the setting `accept_changed_outcomes`.
+        allows_incomplete: whether signs that the archive lacks later writes cause only a warning, not a refusal.
         progress: opens a progress display with the given title, counting entries.
         warn: called with each warning.
 
@@ -71,6 +72,7 @@ class PointInTime:
         *,
         machine_of: Callable[[Backup], tuple[Machine, Mapping[str, Any]]],
         accepts_changes: bool,
+        allows_incomplete: bool,
         progress: Callable[[str], AbstractContextManager[Progress]],
         warn: Callable[[str], None],
     ) -> None:
@@ -85,6 +87,7 @@ class PointInTime:
         self._stack = stack
         self._machine_of = machine_of
         self._accepts_changes = accepts_changes
+        self._allows_incomplete = allows_incomplete
         self._progress = progress
         self._warn = warn
         self._progress_path = directory + PROGRESS_SUFFIX
@@ -101,7 +104,8 @@ class PointInTime:
 
         Raises:
             InvalidArgument: the backup and the archive do not cover that point.
-            ArchiveError: the archive belongs to another cluster, or has no intact copy of an entry.
+            ArchiveError: the archive belongs to another cluster, has no intact copy of an entry, or shows that
+                the result would lack writes.
         """
         if isinstance(before, int) and len(backups) > 1:
             groups = listed(each.group for each in backups)
@@ -116,14 +120,20 @@ class PointInTime:
                 span.survey(before, progress)
             if not span.is_cut and before != span.target + 1:
                 self._check_group_end(span, archive, unread)
-            self._warn_of_wrong_clock(span)
+            self._check_clock(span)
             self.spans.append(span)
-        self._warn_of_other_clusters(archive)
+        self._check_other_clusters(archive, before)
         if before is not None:
             self._check_end(archive, before)
 
-    def _warn_of_wrong_clock(self, span: Span) -> None:
-        """Warn if a clock that was ahead seems to have dated an entry after the point, which ends the replay early."""
+    def _refuse_incomplete(self, finding: str, remedy: str) -> None:
+        """Refuse a restore that would lack writes, or only warn if the operator has accepted that."""
+        if not self._allows_incomplete:
+            raise ArchiveError(f"{finding}: {remedy}; to restore without those writes, add --allow-incomplete")
+        self._warn(finding)
+
+    def _check_clock(self, span: Span) -> None:
+        """Refuse if a clock that was ahead seems to have dated an entry after the point, and so ends the replay."""
         if span.next_us is None:
             return
         if span.next_us > time.time_ns() // 1000:
@@ -132,13 +142,14 @@ class PointInTime:
             sign = f"although entry {span.excluded_early} is dated before your point"
         else:
             return
-        self._warn(
+        self._refuse_incomplete(
             f"group {span.backup.group} ends before entry {span.target + 1}, dated {shown_time(span.next_us)}, {sign}. "
-            "A clock was wrong, so earlier writes may be missing: give --before an index from `raftplug log`"
+            "A clock was wrong, so earlier writes may be missing",
+            "give --before an index from `raftplug log`",
         )
 
-    def _warn_of_other_clusters(self, archive: ArchiveReader) -> None:
-        """Warn about each other cluster that has archived entries since the backup was made.
+    def _check_other_clusters(self, archive: ArchiveReader, before: Point | None) -> None:
+        """Refuse if another cluster has archived entries between the backup and the point, and warn of later ones.
 
         Such a cluster may have replaced the backup's cluster, or may only come from a restore drill.
         """
@@ -148,12 +159,18 @@ class PointInTime:
         backup_us = min(1000 * span.backup.made_at_ms for span in self.spans)
         for other in archive.clusters():
             shares_a_group = any(span.backup.group in archive.groups(other) for span in self.spans)
-            if other not in own and shares_a_group and reaches(archive, other, backup_us):
-                self._warn(
-                    f"cluster {other.hex()} has later entries than the backup, and this restore lacks them: it replays "
-                    f"cluster {min(own).hex()}. If a restore or a recovery has replaced the latter, you are "
-                    f"restoring abandoned history: use a backup of the cluster that served most recently"
-                )
+            if other in own or not shares_a_group or not reaches(archive, other, backup_us):
+                continue
+            finding = (
+                f"cluster {other.hex()} has later entries than the backup, and this restore lacks them: it replays "
+                f"cluster {min(own).hex()}. If a restore or a recovery has replaced the latter, you are "
+                f"restoring abandoned history"
+            )
+            remedy = "use a backup of the cluster that served most recently"
+            if before is None or (isinstance(before, datetime) and begins_before(archive, other, microseconds(before))):
+                self._refuse_incomplete(finding, remedy)
+            else:
+                self._warn(f"{finding}: {remedy}")
 
     def _check_group_end(self, span: Span, archive: ArchiveReader, unread: Sequence[ArchiveFile]) -> None:
         """Raise or warn if there are signs that a group's log continued after the last entry that was read."""
@@ -161,9 +178,12 @@ class PointInTime:
         for file in unread:
             if (file.cluster, file.group) == (span.cluster, group) and file.last > span.target:
                 raise ArchiveError(f"group {group!r} continues after entry {span.target}, but {about_unread([file])}")
-        # Only a warning: after an erasure, an idle group's archive folder stays empty.
-        if all(file.last < span.target for file in archive.files(span.cluster, group)):
-            self._warn(f"the archive of group {group} does not reach the backup, so any later writes to it are missing")
+        finding = f"the archive of group {group} does not reach the backup, so any later writes to it are missing"
+        last = max((file.last for file in archive.files(span.cluster, group)), default=None)
+        if last is None:
+            self._warn(finding)  # Only an operator empties a group's folder, as after an erasure.
+        elif last < span.target:
+            self._refuse_incomplete(finding, "add a newer copy of the archive")
 
     def _check_end(self, archive: ArchiveReader, before: Point) -> None:
         """Reject a point beyond the archive's end, since entries before that point may be missing from the archive."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
+from itertools import islice
 
 from raftplug.errors import InvalidArgument
 from raftplug.storage.archive.files import CLUSTER_NAME, ArchiveError, ArchiveFile, group_of, read_file
@@ -69,6 +70,15 @@ def reaches(reader: ArchiveReader, cluster: bytes, time_us: int) -> bool:
         last = max((file.last for file in reader.files(cluster, group)), default=0)
         with suppress(ArchiveError):
             if any(entry.time_us >= time_us for entry in reader.entries(cluster, group, after=last - 1)):
+                return True
+    return False
+
+
+def begins_before(reader: ArchiveReader, cluster: bytes, time_us: int) -> bool:
+    """Return whether any of a cluster's groups has a first entry from before `time_us`."""
+    for group in reader.groups(cluster):
+        with suppress(ArchiveError):
+            if any(entry.time_us < time_us for entry in islice(reader.entries(cluster, group), 1)):
                 return True
     return False
 
