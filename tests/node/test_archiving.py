@@ -9,6 +9,7 @@ import tempfile
 from dataclasses import replace
 from itertools import pairwise
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -16,7 +17,7 @@ from raftplug import Node, Settings, Snapshot, StateMachine
 from raftplug._util.threads import here
 from raftplug.client.config import Config
 from raftplug.errors import InvalidArgument, RaftplugError
-from raftplug.node.archiving import archiver, writer
+from raftplug.node.archiving import archiver, spool, writer
 from raftplug.storage.archive.reader import ArchiveReader
 from raftplug.storage.pairs import Pairs
 from raftplug.testing import VirtualCluster
@@ -303,8 +304,9 @@ def test_restart_with_an_empty_archive_directory_reports_no_gap(tmp_path):
 
 
 @pytest.mark.slow
-def test_hung_archive_drops_entries_to_bound_memory_and_reports_archive_gap(cluster, folder, monkeypatch):
+def test_hung_archive_and_full_data_disk_drop_entries_and_report_archive_gap(cluster, folder, monkeypatch):
     monkeypatch.setattr(archiver, "BACKLOG_BYTES", 2_000)
+    monkeypatch.setattr(spool, "write_file", Mock(side_effect=OSError(errno.ENOSPC, "full")))
     with broken("hangs"):
         write(cluster, range(150))
         cluster.sleep(1)
@@ -316,7 +318,7 @@ def test_hung_archive_drops_entries_to_bound_memory_and_reports_archive_gap(clus
     reader = ArchiveReader([folder])
     (_, (_, last)) = reader.ranges(*reader.clusters(), "default")
     assert last > 150
-    cluster.client.record_backup()
+    cluster.client.record_backup(index=last)
     cluster.wait_until(lambda: not problems(cluster))
 
 

@@ -24,6 +24,7 @@ from raftplug._util.threads import REAL, Worker
 from raftplug.errors import InvalidArgument, MachineFailed
 from raftplug.identity.verdicts import Join, Restart
 from raftplug.node.archiving.archiver import Archiver
+from raftplug.node.archiving.spool import Spool
 from raftplug.node.archiving.writer import ArchiveWriter
 from raftplug.node.assembly import Executors
 from raftplug.node.loop import NodeLoop
@@ -297,8 +298,10 @@ class Startup:
         if "${" in directory:
             raise InvalidArgument(f"archive_dir is {directory}: only commands replace ${{...}}, and only in their file")
         name = self._storage.identity.directory_id[:8].hex()
-        writer = ArchiveWriter(directory, name, self._plan.data_dir, settings.min_free_disk_bytes)
-        return Archiver(loop, writer, self._runtime.clock, settings.archive_retention_ms)
+        data_dir = self._plan.data_dir
+        writer = ArchiveWriter(directory, name, data_dir, settings.min_free_disk_bytes)
+        spool = None if data_dir is None else Spool(data_dir, name, settings.min_free_disk_bytes)
+        return Archiver(loop, writer, spool, self._runtime.clock, settings.archive_retention_ms)
 
     # -------------------------------------------------- in the event loop thread
 

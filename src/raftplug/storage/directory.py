@@ -33,6 +33,7 @@ PLACE_NAME: Final = "place"
 RESIDENCE_NAME: Final = "residence"
 """The file that records the prefix under which the directory last ran, and the prefix under which it was refused."""
 SCRUBBED_NAME: Final = "scrubbed"
+SPOOL_NAME: Final = "unarchived"
 """The file that records when the last scrub ended."""
 _OTHERS: Final = 0o077  # Permission bits of other users.
 _PID_BYTES: Final = 20
@@ -220,7 +221,7 @@ class Directory:
         mode = stat.S_IMODE(os.fstat(self.descriptor).st_mode)
         if not mode & _OTHERS:
             return
-        own = {"machines", OUTCOMES_NAME, PLACE_NAME, RESIDENCE_NAME, SCRUBBED_NAME}
+        own = {"machines", OUTCOMES_NAME, PLACE_NAME, RESIDENCE_NAME, SCRUBBED_NAME, SPOOL_NAME}
         if set(names_in(self.descriptor)) - own == self.parts():
             try_chmod(self.descriptor, 0o700)
             if not os.fstat(self.descriptor).st_mode & _OTHERS:

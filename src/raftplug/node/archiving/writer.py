@@ -8,12 +8,13 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from typing import Final
 
 from raftplug.node.archiving.backlog import size_of
 from raftplug.node.archiving.reserve import Reserve
 from raftplug.storage import filesystem, owner
-from raftplug.storage.archive.files import Contents, files_in, write_file
+from raftplug.storage.archive.files import ArchiveError, ArchiveFile, Contents, files_in, read_file, write_file
 from raftplug.storage.log_blocks import split_block
 
 _logger = logging.getLogger("raftplug")
@@ -31,7 +32,8 @@ class ArchiveWriter:
         min_free_disk_bytes: the setting of that name.
 
     Attributes:
-        found: by group, the last index that earlier processes have archived, or 0.  The first write sets it.
+        found: by cluster and group, the last index that earlier processes have archived, or 0.  The first write sets
+            it.
     """
 
     def __init__(self, directory: str, name: str, data_dir: str | None, min_free_disk_bytes: int) -> None:
@@ -39,8 +41,8 @@ class ArchiveWriter:
         self._name = name
         self.reserve = None if data_dir is None else Reserve(data_dir, min_free_disk_bytes)
         self._owner = None if data_dir is None else owner.service_user(data_dir)
-        self.found: dict[str, int] = {}
-        self._last: dict[str, int] = {}  # By group: the last index in this node's files.
+        self.found: dict[tuple[bytes, str], int] = {}
+        self._last: dict[tuple[bytes, str], int] = {}  # The last index in this node's files.
 
     def write(self, cluster: bytes, group: str, runs: Iterable[Contents]) -> None:
         """Write the runs durably and in order, skipping entries that an earlier attempt or process has written.
@@ -48,22 +50,46 @@ class ArchiveWriter:
         Raises:
             StorageError, ArchiveError: the archive is full, or cannot be written or listed.
         """
-        if group not in self._last:
-            files = files_in(os.path.join(self.directory, cluster.hex()), cluster, group)
-            own = (file.last for file in files if file.path.endswith(f"-{self._name}.log"))
-            self._last[group] = self.found[group] = max(own, default=0)
-        for contents in _as_files(_after(self._last[group], runs)):
+        last = self._last_of(cluster, group)
+        for contents in as_files(runs_after(last, runs)):
             with filesystem.os_errors(self.directory, "written"):
                 if self.reserve is not None:
                     self.reserve.require_room(self.directory, len(contents.block))
                 write_file(self.directory, cluster, group, self._name, contents, self._owner)
-            if 0 < self._last[group] < contents.first - 1:
+            if 0 < last < contents.first - 1:
                 text = "group %s: this node has not archived the entries %d to %d: a restore needs another node's copy"
-                _logger.warning(text, group, self._last[group] + 1, contents.first - 1)
-            self._last[group] = contents.last
+                _logger.warning(text, group, last + 1, contents.first - 1)
+            last = self._last[cluster, group] = contents.last
+
+    def move(self, file: ArchiveFile) -> bool:
+        """Move a file from the spool to the archive.  Return False if its entries are lost: it is corrupt or gone.
+
+        Raises:
+            StorageError, ArchiveError: as for `write`, or the file cannot be read now.
+        """
+        is_intact = True
+        if file.last > self._last_of(file.cluster, file.group):
+            try:
+                contents = read_file(file)
+            except ArchiveError as error:
+                if isinstance(error.__context__, OSError) and os.path.exists(file.path):
+                    raise
+                is_intact = False
+            else:
+                self.write(file.cluster, file.group, [contents])
+        with filesystem.os_errors(file.path, "deleted"), suppress(FileNotFoundError):
+            os.unlink(file.path)
+        return is_intact
+
+    def _last_of(self, cluster: bytes, group: str) -> int:
+        if (cluster, group) not in self._last:
+            files = files_in(os.path.join(self.directory, cluster.hex()), cluster, group)
+            own = (file.last for file in files if file.path.endswith(f"-{self._name}.log"))
+            self._last[cluster, group] = self.found[cluster, group] = max(own, default=0)
+        return self._last[cluster, group]
 
 
-def _after(last: int, runs: Iterable[Contents]) -> Iterator[Contents]:
+def runs_after(last: int, runs: Iterable[Contents]) -> Iterator[Contents]:
     """Yield the runs, omitting the entries up to and including index `last`."""
     for run in runs:
         if run.first > last:
@@ -75,7 +101,7 @@ def _after(last: int, runs: Iterable[Contents]) -> Iterator[Contents]:
             yield Contents(last + 1, run.last, checksum, run.block[end:], [(last + 1, wall_us, source), *later])
 
 
-def _as_files(runs: Iterable[Contents]) -> Iterator[Contents]:
+def as_files(runs: Iterable[Contents]) -> Iterator[Contents]:
     """Join consecutive runs, and yield the contents of one archive file at a time."""
     batch: list[Contents] = []
     size = 0

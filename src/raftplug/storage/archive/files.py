@@ -149,7 +149,7 @@ def write_file(
     head = b"".join([header, name, *starmap(_STAMP.pack, stamps)])
     folder = os.path.join(os.path.abspath(directory), cluster.hex(), folder_name(group))
     owner.refuse_planted(folder)
-    _make_folders(folder, model)
+    make_folders(folder, model)
     path = os.path.join(folder, f"{first:020}-{last:020}-{writer}.log")
     temporary = os.path.join(folder, f"{writer}.tmp")  # A fixed name, so that crashes leave at most one such file.
     with contextlib.suppress(FileNotFoundError):
@@ -170,7 +170,8 @@ def write_file(
     return ArchiveFile(path, cluster, group, first, last)
 
 
-def _make_folders(path: str, model: os.stat_result | None) -> None:
+def make_folders(path: str, model: os.stat_result | None) -> None:
+    """Durably create a folder and its missing parents.  `model` is as for `write_file`."""
     for folder in filesystem.missing(path):
         with contextlib.suppress(FileExistsError):  # Another node was faster.
             owner.make_directory(folder, model)
