@@ -20,7 +20,7 @@ import pytest
 from raftplug import Client, Node, core, errors
 from raftplug._base.ids import names_digest
 from raftplug._base.settings import Settings
-from raftplug.cli.backup import _await_leader
+from raftplug.cli.copying import _await_leader
 from raftplug.client.backup import Archive, Backup, Writer
 from raftplug.client.backup import verified as groups_in
 from raftplug.client.groups import served_groups
@@ -388,21 +388,25 @@ def test_restore_help_says_that_clients_must_be_restarted() -> None:
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize(
-    ("line", "warns"),
+    ("line", "lacks"),
     [
+        ('groups = {g = "kv", sql = "sqlite"}', True),
         ("", False),
         ('groups = {g = "kv"}', False),
-        ('groups = {g = "kv", sql = "sqlite"}', True),
         ('group = "sql"', True),
         ('groups = {sql = "${NOT_SET}"}', False),
     ],
 )
-def test_restore_warns_of_configured_groups_that_would_start_empty(tmp_path, monkeypatch, line, warns) -> None:
+def test_restore_refuses_to_leave_a_configured_group_empty_without_group_option(tmp_path, monkeypatch, line, lacks):
     written(tmp_path / "file")
     (tmp_path / "raftplug.toml").write_text(f"[raftplug]\n{line}\n")
     monkeypatch.setenv("RAFTPLUG_CONFIG", str(tmp_path / "raftplug.toml"))
     arguments = (str(tmp_path / "file"), "--peers", "old1,old2", "--data-dir", str(tmp_path / "new"), "--id", "old1")
-    assert ("would start empty: sql;" in succeeded(invoke("restore", *arguments)).stderr) == warns
+    if lacks:
+        refused(invoke("restore", *arguments), 2, "would start empty: sql;", "--group g")
+        assert sorted(each.name for each in tmp_path.iterdir()) == ["file", "raftplug.toml"]
+        arguments += ("--group", "g")
+    assert ("would start empty: sql;" in succeeded(invoke("restore", *arguments)).stderr) == lacks
 
 
 @pytest.mark.parametrize(("peers", "warns"), [("old2,old1", False), ("old1,old2,old3", True), ("old1", True)])

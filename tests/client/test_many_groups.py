@@ -7,6 +7,7 @@ import json
 
 import pytest
 
+from raftplug import Settings
 from raftplug._base.ids import group_number
 from raftplug.client.backup import verified
 from raftplug.node.registry import group_list, initial_members
@@ -95,12 +96,13 @@ def test_members_replace_changes_no_group_if_any_group_rejects_it(three):
 @pytest.mark.slow
 def test_groups_list_and_backup_cover_groups_on_different_nodes(six):
     assert list(backed_up(six)[0]) == ["a", "b"]
-    assert list(backed_up(six, "--id n4")[0]) == ["b"]
+    indexes, warning = backed_up(six, "--id n4")
+    assert list(indexes) == ["b"] and "the backup lacks a, which only other nodes run" in warning
     rows = json.loads(succeeded(run(six, "groups list --json")).stdout)["groups"]
     assert [(each["state"], each["nodes"]) for each in rows] == [("active", A), ("active", B)]
     refused(run(six, "groups remove a"), 2, "configured on n1")
     six.stop(*B)
-    assert "the backup lacks b" in backed_up(six)[1]
+    assert "it lacks b" in run(six, f"backup {six.root / 'partial'}").stderr
     assert "leaves out b" in succeeded(run(six, "members remove n1 --dry-run")).stderr
 
 
@@ -190,6 +192,28 @@ def test_status_all_groups_shows_the_other_groups_while_the_first_is_down(six, m
 def test_stale_backup_from_a_dead_node_fails_and_names_the_node(three):
     three.kill("n2")
     refused(run(three, f"backup {three.root / 'file'} --stale --id n2 --timeout 2"), 1, "n2 did not answer")
+
+
+@pytest.mark.slow_cases
+@pytest.mark.parametrize("options", ["", "--id n1", "--stale"])
+def test_backup_without_a_group_that_no_node_runs_keeps_its_file_but_fails_and_is_not_recorded(three, options):
+    three.forget_clients()
+    three.roll(groups={"a": Ledger}, settings=Settings(max_backup_age_ms=3_600_000))
+    done = run(three, f"backup {three.root / 'partial'} {options}")
+    assert done.returncode == 1 and "it lacks b, which no node runs" in done.stderr
+    with open(three.root / "partial", "rb") as file:
+        assert [each.group for each in verified(file, "partial")] == ["a"]
+    assert not three.client().status().get("backup_ms")
+    assert backed_up(three, "--group a")[1] == ""
+    assert three.client().status()["backup_ms"]
+
+
+@pytest.mark.slow
+def test_backup_copies_the_other_groups_if_all_nodes_of_one_group_were_killed(six):
+    for id in B:
+        six.kill(id)
+    done = run(six, f"backup {six.root / 'partial'}")
+    assert done.returncode == 1 and "it lacks b" in done.stderr and "group a up to entry" in done.stdout
 
 
 def test_a_backup_says_that_it_waits_for_a_leader_only_if_there_is_none(three):

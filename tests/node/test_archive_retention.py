@@ -47,7 +47,7 @@ class Site(Deployment):
         self.sleep(1)  # The clock has jumped, so the nodes only check now.
 
     def record(self):
-        return self.client().backup(io.BytesIO())["index"]
+        return self.client().backup(self.root / "last.backup", overwrite=True)["index"]
 
     def files(self):
         reader = ArchiveReader([self.archive])
@@ -77,7 +77,7 @@ def test_file_is_deleted_only_when_it_is_old_and_the_last_backup_does_not_need_i
 def test_no_archive_file_is_deleted_until_a_backup_is_recorded_with_its_log_index(site):
     index = site.client().backup(io.BytesIO(), record=False)["index"]
     site.client().record_backup()  # As a client of 0.8.0 does.
-    site.client().record_backup(index=10**9)
+    assert not site.client().record_backup(index=10**9)
     with pytest.raises(InvalidArgument, match="index"):
         site.client().record_backup(index="7")
     site.wait(2 * DAY)
@@ -95,10 +95,22 @@ def test_archive_retention_trusts_a_backup_without_a_cluster_id_only_if_its_chec
     index = back_up(site, site.root / "own.backup")["a"]
     with Backup(site.root / "own.backup") as backup:
         checksum = backup.snapshot.checksum
+    with pytest.raises(InvalidArgument, match="not from this cluster"):
+        site.client()._admin().record_backup(10, index, "", checksum ^ 1)
+    assert site.asks_for_backup()
     site.client()._admin().record_backup(10, index, "", checksum)
     assert not site.asks_for_backup()
-    site.client()._admin().record_backup(10, index, "", checksum ^ 1)
-    assert site.asks_for_backup()
+
+
+def test_streamed_backup_counts_only_once_it_is_confirmed(site):
+    site.client().backup(io.BytesIO())
+    streamed = CliRunner().invoke(main, ["backup", "-", "--redis", site.url])
+    assert streamed.exit_code == 0 and "--record-only" in streamed.stderr
+    site.wait(2 * DAY)
+    assert site.asks_for_backup() and site.files()[0].first == 1
+    words = ["backup", "-", "--record-only", "--redis", site.url]
+    assert CliRunner().invoke(main, words, input=streamed.stdout_bytes).exit_code == 0
+    assert not site.asks_for_backup()
 
 
 def test_file_backdated_by_a_wrong_clock_causes_no_deletion_of_recent_files(site):
@@ -174,7 +186,7 @@ def test_shared_archive_also_deletes_the_old_files_of_a_replaced_node(tmp_path):
 def test_archive_retention_needs_a_new_backup_after_a_restore_or_recovery(site, how):
     def record(file):
         words = ["backup", "-", "--record-only", "--redis", site.url]
-        assert CliRunner().invoke(main, words, input=file.read_bytes()).exit_code == 0
+        return CliRunner().invoke(main, words, input=file.read_bytes())
 
     site.client().backup(site.root / "old.backup")
     site.forget_clients()
@@ -186,12 +198,13 @@ def test_archive_retention_needs_a_new_backup_after_a_restore_or_recovery(site, 
     else:
         recover(site.root / "n1", "n1")
     site.start("n1", settings=Settings(archive_dir=site.archive)).write(3)
-    record(site.root / "old.backup")
+    refusal = record(site.root / "old.backup")
+    assert refusal.exit_code == 2 and "not a backup of this cluster" in refusal.stderr
     assert site.asks_for_backup()
 
     site.restart("n1")
     index = back_up(site, site.root / "new.backup")["a"]
-    record(site.root / "new.backup")
+    assert record(site.root / "new.backup").exit_code == 0
     assert not site.asks_for_backup()
     site.wait(2 * DAY)
     assert old_files <= set(site.files())

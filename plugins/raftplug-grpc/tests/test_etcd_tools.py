@@ -175,10 +175,11 @@ def test_etcdctl_snapshot_save_writes_a_restorable_backup_and_defrag_succeeds(cl
 
 
 @pytest.mark.slow
-def test_a_saved_snapshot_counts_as_a_backup():
+def test_a_streamed_snapshot_is_not_recorded_as_a_backup():
     with nodes(settings="max_backup_age_ms = 3600000") as cluster:
         assert list(Stubs(cluster.address).Snapshot(rpc.SnapshotRequest(), timeout=60))
-        assert cluster.client.status(60)["backup_ms"]
+        assert not cluster.client.status(60).get("backup_ms")
+        assert cluster.client.record_backup(60)
 
 
 @pytest.mark.slow

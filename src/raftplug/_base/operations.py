@@ -97,6 +97,15 @@ class MakeSnapshot(NamedTuple):
     least: int | None
 
 
+class Cut(NamedTuple):
+    """Take one step of a consistent cut in each of `groups` that the node runs; see `raftplug.wire.cut`."""
+
+    id: bytes
+    step: str
+    groups: list[str]
+    pause_ms: int
+
+
 class Erase(NamedTuple):
     """Erase from the node's files all data that is no longer part of the state at index `least`.
 
@@ -124,6 +133,7 @@ Operation = (
     | ShowLeadership
     | TransferLeadership
     | MakeSnapshot
+    | Cut
     | Erase
     | ShowStatus
 )
@@ -141,6 +151,7 @@ _OPERATIONS: Final[dict[str, tuple[type[Operation], tuple[Any, ...]]]] = {
     "leadership": (ShowLeadership, ()),
     "transfer": (TransferLeadership, (object, int, int)),
     "snapshot": (MakeSnapshot, ((int, NoneType),)),
+    "cut": (Cut, (bytes, str, list, int)),
     "erase": (Erase, (int,)),
     "status": (ShowStatus, ()),
 }

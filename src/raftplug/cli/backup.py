@@ -3,26 +3,23 @@
 from __future__ import annotations
 
 import sys
-import time
 from contextlib import nullcontext, suppress
-from typing import TYPE_CHECKING, Any, BinaryIO, Final, cast
+from typing import TYPE_CHECKING, BinaryIO, Final, cast
 
 import click
 
 from raftplug._base.ids import Id, listed
 from raftplug.cli import options, output, result_stream
+from raftplug.cli.copying import Copying
 from raftplug.cli.many_groups import ManyGroups, configured_group
 from raftplug.cli.status_search import Search
 from raftplug.cli.termination import TERMINATED, sigterm_raises
-from raftplug.errors import InvalidArgument, PermissionDenied, RaftplugError, Unavailable
-from raftplug.wire.administration import RecordBackup
+from raftplug.errors import InvalidArgument, RaftplugError, Unavailable
+from raftplug.wire.administration import FOREIGN_BACKUP, RecordBackup
 
 if TYPE_CHECKING:
-    from raftplug.client.client import Client
     from raftplug.client.groups import Placement
 
-_QUIET_S: Final = 3.0  # Wait this long for a leader before saying so; longer than an ordinary election.
-_WITHOUT_LEADER: Final = "see `raftplug status`, or use --stale to back up from a node that is still running"
 _STATUS_S: Final = 3.0
 
 
@@ -56,68 +53,109 @@ def command(
     """Back up all groups to a file, or to standard output.
 
     The backup contains each group's state and sessions, including every write acknowledged before the command started.
-    It is verified before it is renamed to FILE. Writes continue during the backup, and --timeout applies to each group.
-    Use `raftplug restore` to create a new cluster from it.
+    All groups are copied at one consistent cut, so the backup contains the cause of everything that it contains. Writes
+    pause briefly for that, and continue while the groups are copied. The file is verified before it is renamed to FILE.
+    --timeout applies to the cut, and to each group's copy. Use `raftplug restore` to create a new cluster from it.
+
+    If no node runs one of the cluster's groups, the other groups are still written, but the command exits with 1 and
+    records nothing. To back up only some groups, name them with --group.
 
     With --stale, no leader is needed: each group is copied from the running node that has applied the most entries, or
-    from the node given by --id. Such a backup may lack the newest writes, even acknowledged ones.
+    from the node given by --id. Such a backup may lack the newest writes, even acknowledged ones, and has no
+    consistent cut. Nor is there a cut while a member runs a release before 0.10.0.
 
     If the nodes have max_backup_age_ms set or keep a log archive, each group records that it was backed up. Add
     --no-record to a drill or a test, so that it does not hide failing scheduled backups. To record a backup only after
     it has been uploaded, take it with --no-record, upload it, and then repeat the command with --record-only instead.
 
-    With - as FILE, the backup is streamed to standard output, and the report goes to standard error.
+    With - as FILE, the backup is streamed to standard output, and the report goes to standard error. A stream is
+    not recorded until you have stored it, and confirm that with --record-only. Another cluster's file is refused.
 
     \b
     Examples:
       raftplug backup all.backup --redis redis://localhost:6379
       raftplug backup - --redis redis://localhost:6379 --group accounts | gzip > accounts.backup.gz
     """
-    from raftplug.client.backup import Archive
-
-    counts = not (stale or no_record)
+    cluster, counts = ManyGroups(url, prefix, key, timeout), not (stale or no_record)
     if record_only:
-        outcomes = _record_file(ManyGroups(url, prefix, key, timeout), file) if counts else {}
-        _show_records(file, outcomes, as_json)
+        _show_records(file, _record_file(cluster, file) if counts else {}, as_json)
         return
-    streams, find_s = file == "-", min(timeout, options.DISCOVERY_S)
+    streams = file == "-"
     if streams and sys.stdout.isatty():
         raise InvalidArgument("a backup is binary: redirect standard output, or name a file")
-    cluster, groups = ManyGroups(url, prefix, key, timeout), list(dict.fromkeys(only))
+    groups = list(dict.fromkeys(only))
     placement = {} if only else cluster.placement(id=id)
-    if not groups:
-        groups = cluster.existing(placement, "the backup lacks") if id is None else list(placement)
-        if id is None and (own := configured_group()) is not None and own not in placement:
-            raise Unavailable(f"no node of the configured group {own!r} was found; groups found: {listed(groups)}")
-    done: list[dict[str, Any]] = []
-    archive = Archive(result_stream.binary() if streams else file, len(groups), overwrite=force)
+    if not only:
+        groups = _running_groups(cluster, placement) if id is None else list(placement)
+    copying = Copying(cluster, groups, id, stale, placement if id is None else {})
     # On SIGTERM, clean up the unfinished file.  A stream has no such file, and a clean exit could block on its reader.
-    with nullcontext() if streams else sigterm_raises(SystemExit(TERMINATED)), archive:
-        for group in groups:
-            with cluster.connect(group) as client, output.progress(f"backup of {group}") as progress:
-                try:
-                    client.info(find_s)
-                    left = timeout if stale else _await_leader(client, group, timeout)
-                    done.append(client.backup(archive, id=id, timeout=left, progress=progress, stale=stale))
-                except PermissionDenied as error:  # The error may name only the right to read, if a read was denied.
-                    raise PermissionDenied(f"{error}; a backup needs the right 'backup' in each group") from None
-                except (InvalidArgument, Unavailable) as error:
-                    if len(groups) == 1:
-                        raise
-                    raise type(error)(
-                        f"group {group}: {error}; to leave the group out, name the others with --group"
-                    ) from None
+    with nullcontext() if streams else sigterm_raises(SystemExit(TERMINATED)):
+        done = copying.write(result_stream.binary() if streams else file, force)
     if stale:
         output.note("warning: no quorum has confirmed this backup, so it may lack the newest writes")
+    if copying.no_cut:
+        risk = "; a restore can lose messages between its groups" if len(groups) > 1 else ""
+        output.note(f"warning: this backup has no consistent cut: {copying.no_cut}{risk}")
     _warn_of_conflicts(cluster, groups, placement if id is None else {})
-    if counts:
-        _record(cluster, {each["group"]: RecordBackup(each["index"]) for each in done}, placement)
+    shortfall = "" if only else _shortfall(cluster, groups, placement, id, stale)
+    if counts and not shortfall:
+        if streams:  # Its reader may yet fail to store it.
+            output.note("a stream is not recorded: once it is stored, run `raftplug backup FILE --record-only`")
+        else:
+            _record(cluster, {each["group"]: RecordBackup(each["index"]) for each in done}, placement)
     if as_json:
-        click.echo(output.as_json({**done[0], "groups": done}), err=streams)
+        cut = {"consistent_cut": not copying.no_cut, "no_cut": copying.no_cut or None}
+        click.echo(output.as_json({**done[0], **cut, "groups": done}), err=streams)
     else:
         for each in done:
             line = "{file}: group {group} up to entry {index}, {bytes:,} bytes, {digest:.16}"
             click.echo(line.format_map(each), err=streams)
+    if shortfall:
+        raise Unavailable(f"the backup was written, but does not count: {shortfall}")
+
+
+def _running_groups(cluster: ManyGroups, placement: Placement) -> list[str]:
+    """Return the cluster's groups, except those whose nodes are all down: the others still need their backup."""
+    if (own := configured_group()) is not None and own not in placement:
+        raise Unavailable(f"no node of the configured group {own!r} was found; groups found: {listed(placement)}")
+    groups = cluster.existing(placement)
+    failures: dict[frozenset[str], Unavailable] = {}
+    for nodes, group in {frozenset(placement[each]): each for each in groups}.items():
+        try:
+            with cluster.connect(group) as client:
+                client.info(min(cluster.timeout, options.DISCOVERY_S))
+        except Unavailable as error:
+            failures[nodes] = error
+    running = [group for group in groups if frozenset(placement[group]) not in failures]
+    if not running:
+        raise next(iter(failures.values()))
+    return running
+
+
+def _shortfall(cluster: ManyGroups, groups: list[str], placement: Placement, id: Id | None, stale: bool) -> str:
+    """Return why a backup of `groups` may lack a part of the cluster; empty if it does not.
+
+    A node that is named with --id need not run every group.  For the groups of other nodes, only a warning is printed.
+    """
+    copied = {group: placement[group] for group in groups}
+    if id is not None:
+        placement = cluster.placement(groups[0])
+    try:
+        rows = cluster.listed(copied) if stale else cluster.ask_list(copied, cluster.timeout)[1]
+    except InvalidArgument:  # The cluster keeps no list of its groups.
+        rows = []
+    except Unavailable as error:
+        return f"no leader has confirmed that it has all groups: {error}"
+    lacking = set(cluster.with_data(rows, placement)).difference(groups)
+    if id is not None and (elsewhere := lacking.intersection(placement)):
+        output.note(f"warning: the backup lacks {listed(elsewhere)}, which only other nodes run")
+        lacking -= elsewhere
+    if not lacking:
+        return ""
+    return (
+        f"it lacks {listed(lacking)}, which no node runs. Start those nodes, remove the group with `raftplug groups "
+        "remove`, or name the other groups with --group"
+    )
 
 
 def _show_records(file: str, outcomes: dict[str, bool], as_json: bool) -> None:
@@ -146,11 +184,15 @@ def _record_file(cluster: ManyGroups, file: str) -> dict[str, bool]:
     with os_errors(file, "read"), click.open_file(file, "rb") as stream:
         backups = verified(cast(BinaryIO, stream), file)
     origin = max(each.cluster_id for each in backups).hex()  # Not every group has the cluster id in its log.
-    placement: Placement = {}
-    if len(backups) > 1:
-        with suppress(RaftplugError):  # The placement is optional: it only saves requests.
-            placement = cluster.placement(backups[0].group)
-    records = {each.group: RecordBackup(each.snapshot.index, origin, each.snapshot.checksum) for each in backups}
+    placement = cluster.placement_of([each.group for each in backups])
+    records = {}
+    for each in backups:
+        own = each.cluster_id.hex() or origin
+        running = {node.cluster_id.hex() for node in placement.get(each.group, {}).values()}
+        if not running or (own and own not in running):
+            why = f"it is from cluster {own}" if running else f"no node runs its group {each.group!r}"
+            raise InvalidArgument(f"{file} was not recorded, because it is not a backup of this cluster: {why}")
+        records[each.group] = RecordBackup(each.snapshot.index, own, each.snapshot.checksum)
     return _record(cluster, records, placement)
 
 
@@ -167,9 +209,9 @@ def _record(cluster: ManyGroups, records: dict[str, RecordBackup], placement: Pl
                 outcomes[group] = client._admin().record_backup(min(cluster.timeout, options.DISCOVERY_S), *record)
                 if not outcomes[group]:
                     unwatched.add(nodes)
-                elif record.cluster not in ("", client._loop.discovery().cluster_id.hex()):
-                    output.note(f"warning: group {group} has recorded a backup of another cluster, {record.cluster}")
         except RaftplugError as error:
+            if str(error).startswith(FOREIGN_BACKUP):
+                raise InvalidArgument(f"group {group} has not recorded the file: {error}") from None
             output.note(f"warning: the backup is complete, but group {group} has not recorded it: {error}")
             break
     return outcomes
@@ -191,19 +233,3 @@ def _warn_of_conflicts(cluster: ManyGroups, groups: list[str], placement: Placem
             texts.update({each["group"]: each["text"] for each in status.get("conflicts", ())})
     for group in filter(texts.__contains__, groups):
         output.note(f"warning: the backup has only one side of group {group}: {texts[group]}; see `raftplug status`")
-
-
-def _await_leader(client: Client, group: str, timeout: float) -> float:
-    """Wait until the group has a leader, with a notice if that takes long.  Return what is left of the timeout."""
-    until = time.monotonic() + timeout
-    try:
-        try:
-            client.members(min(_QUIET_S, timeout))
-        except Unavailable:
-            if timeout <= _QUIET_S:
-                raise
-            output.note(f"group {group} has no leader; waiting up to {timeout:.0f} s (--timeout): {_WITHOUT_LEADER}")
-            client.members(max(0.0, until - time.monotonic()))
-    except Unavailable as error:
-        raise type(error)(f"{error}: {_WITHOUT_LEADER}") from None
-    return max(0.0, until - time.monotonic())

@@ -15,6 +15,7 @@ from raftplug.errors import InvalidArgument, Unavailable, Unconfirmed
 from raftplug.outcomes import set_executed, was_executed
 
 if TYPE_CHECKING:
+    from raftplug._util.threads import Clock
     from raftplug.client.client import Client
     from raftplug.client.groups import Placement
 
@@ -48,6 +49,22 @@ class ManyGroups:
         own, limit = including or configured_group() or "default", min(self.timeout, options.DISCOVERY_S)
         return placement(self.url, **place, id=id, awaited=awaited, including=own, timeout=limit)
 
+    def placement_of(self, groups: Collection[str]) -> Placement:
+        """Return the nodes of those `groups` that any node announces.  They may belong to several clusters."""
+        found: Placement = {}
+        for group in groups:
+            if group not in found:
+                with suppress(InvalidArgument):  # Several clusters share the prefix, and none has the group.
+                    found = self.placement(group) | found
+        return {group: found[group] for group in groups if group in found}
+
+    def clock(self) -> Clock:
+        """Return the clock of the cluster's clients, which is virtual in some tests."""
+        from raftplug.transport.memory import clock_of
+        from raftplug.transport.servers import transport_url
+
+        return clock_of(transport_url(self.url, None, None), None)
+
     def ask_list(self, placement: Placement, limit: float = options.DISCOVERY_S) -> tuple[str, list[dict[str, Any]]]:
         """Request the cluster's list of groups (`Client.groups`), and return the group that responded and the list.
 
@@ -68,21 +85,27 @@ class ManyGroups:
         except (InvalidArgument, Unavailable):
             return []
 
-    def existing(self, placement: Placement, lacks: str) -> list[str]:
+    def existing(self, placement: Placement, lacks: str = "") -> list[str]:
         """Return the announced groups that are bootstrapped and not removed.
 
-        Groups that exist but run on no node are named in a warning, which starts with `lacks` ("the backup lacks").
+        If `lacks` is given, groups that exist but run on no node are named in a warning that starts with it.
         """
-        states = {each["name"]: each["state"] for each in self.listed(placement)}
-        if absent := {name for name in states if states[name] in ("active", "not started")}.difference(placement):
+        groups = self.with_data(self.listed(placement), placement)
+        if lacks and (absent := set(groups).difference(placement)):
             output.note(f"warning: {lacks} {listed(absent)}, which no node runs: see `raftplug groups list`")
+        return [group for group in groups if group in placement] or list(placement)
+
+    @staticmethod
+    def with_data(rows: list[dict[str, Any]], placement: Placement) -> list[str]:
+        """Return the groups that are bootstrapped and not removed, given the cluster's list and the placement."""
+        states = {each["name"]: each["state"] for each in rows}
 
         def exists(group: str) -> bool:
             if states.get(group, "waiting") == "waiting":  # A new node announces every group it is configured for.
-                return not states or any(node.cluster_id for node in placement[group].values())
+                return not states or any(node.cluster_id for node in placement.get(group, {}).values())
             return bool(states[group] != "removed")
 
-        return list(filter(exists, placement)) or list(placement)
+        return list(filter(exists, dict.fromkeys([*placement, *states])))
 
     def each(self, groups: Collection[str], step: Callable[[Client], _T], *, changes: bool) -> dict[str, _T]:
         """Run `step` concurrently with a client for each group, and return the results by group.
@@ -90,10 +113,7 @@ class ManyGroups:
         After an error, the step is not started in any further group.  `changes` says whether the step modifies the
         cluster, in which case the error tells the user to repeat the command.
         """
-        from raftplug.transport.memory import clock_of
-        from raftplug.transport.servers import transport_url
-
-        clock, done, errors = clock_of(transport_url(self.url, None, None), None), {}, dict[str, Exception]()
+        clock, done, errors = self.clock(), {}, dict[str, Exception]()
         ended, left, running = clock.queue(), deque(groups), 0
 
         def run(group: str, client: Client) -> None:

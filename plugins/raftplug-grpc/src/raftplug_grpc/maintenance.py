@@ -13,14 +13,13 @@ from raftplug_kv.etcd import VERSION, Backend, Json
 
 from raftplug import Client, Node
 from raftplug.client.backup import Archive
-from raftplug.errors import RaftplugError, StorageFailed
+from raftplug.errors import StorageFailed
 from raftplug_grpc.messages import TYPES
 from raftplug_grpc.rpc import Call
 
 _BLOB_BYTES: Final = 256 << 10
 # Backups are padded so that size % 512 == 32.  For any other size, etcd clients assume that the checksum is missing.
 _SIZE: Final = 512, 32
-_RECORD_S: Final = 2.0
 _SNAPSHOT_S: Final = 600.0
 
 
@@ -54,20 +53,17 @@ class Maintenance:
     async def snapshot(self, call: Call, message: Any) -> None:
         """Stream a backup of the group to the gRPC client.
 
-        The backup is first written to a temporary file, so that a slow client ties up nothing but that file.
+        The backup is first written to a temporary file, so that a slow client ties up nothing but that file.  It is
+        not recorded as the group's last backup, because the client may yet fail to store it.
         """
         with _temporary_file() as file:
-            index = await self._with_client(lambda client: _save(client, file))
+            await self._with_client(lambda client: _save(client, file))
             left, more = file.tell(), TYPES["MoreSnapshot"](version=VERSION).SerializeToString()
             file.seek(0)
             while blob := await asyncio.to_thread(file.read, _BLOB_BYTES):
                 left -= len(blob)
                 call.put(rpc_pb2.SnapshotResponse(remaining_bytes=left, blob=blob).SerializeToString() + more)
                 await call.drained()
-        # Record the backup in the group.  If that fails, the backup is still complete; at worst, the nodes report the
-        # problem `backup_old` (no recent backup).
-        with suppress(RaftplugError):
-            await self._with_client(lambda client: client.record_backup(_RECORD_S, index=index))
 
 
 @contextmanager
@@ -84,8 +80,8 @@ def _temporary_file() -> Iterator[IO[bytes]]:
             file.close()
 
 
-def _save(client: Client, file: Any) -> int:
-    """Write a backup to `file`, and return the index of its last log entry."""
+def _save(client: Client, file: Any) -> None:
+    """Write a backup to `file`."""
     with Archive(file, size_modulo=_SIZE) as archive:
         archive.name = f"the node's temporary file in {tempfile.gettempdir()}"
-        return int(client.backup(archive)["index"])
+        client.backup(archive)

@@ -17,7 +17,7 @@ OF_REQUESTS: Final[dict[type, Right]] = {
     **dict.fromkeys((ops.Ask, ops.Await, ops.Keep, ops.ReadIndex, ops.ShowLeadership, ops.ShowStatus), Right.READ),
     **dict.fromkeys((admin.ListMembers, admin.ListGroups), Right.READ),
     **dict.fromkeys((ops.Propose, ops.OpenSession, ops.CloseSession, ops.RemoveSessions), Right.WRITE),
-    **dict.fromkeys((ops.MakeSnapshot, admin.RecordBackup), Right.BACKUP),
+    **dict.fromkeys((ops.MakeSnapshot, ops.Cut, admin.RecordBackup), Right.BACKUP),
     **dict.fromkeys((ops.TransferLeadership, ops.Erase), Right.CLUSTER),
     **dict.fromkeys((admin.Change, admin.Join, admin.Renew, admin.ChangeGroup), Right.CLUSTER),
 }

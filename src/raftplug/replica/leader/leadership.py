@@ -48,6 +48,8 @@ class Leadership:
         holds_ticks: whether ticks are suppressed, because this leader must not run timers.  Set by `Sealer`.
         screen: an optional function that takes a `Propose` request, and returns the reason why it must wait, or None.
             Set by `Sealer`.
+        pause: None unless a backup has paused proposals.  It then returns when the pause ends, in µs, or 0 if it has
+            just ended.  Set by `Cuts`.
         wall_us: the wall-clock time to log in this event loop iteration, in µs since 1970, as read by `knows_time`;
             None if the clock is in doubt.
     """
@@ -58,6 +60,7 @@ class Leadership:
     open_term: int = cython.declare(cython.longlong, visibility="public")
     holds_ticks: bool = cython.declare(cython.bint, visibility="public")
     screen: Any = cython.declare(object, visibility="public")
+    pause: Any = cython.declare(object, visibility="public")
     wall_us: Any = cython.declare(object, visibility="readonly")
     _raft: Raft
     _election_us: cython.longlong
@@ -83,6 +86,7 @@ class Leadership:
         self.open_term = NEVER
         self.holds_ticks = False
         self.screen = None
+        self.pause = None
         self._raft = context.raft
         self._election_us = 1000 * context.settings.election_timeout_ms
         self._directory_ids = directory_ids
@@ -146,6 +150,8 @@ class Leadership:
     @cython.ccall
     def takes_proposals(self) -> cython.bint:
         """Whether this replica leads, may execute new entries, and knows the time if its state machine needs it."""
+        if self.pause is not None and self.pause():
+            return False
         is_open = self._raft.role == LEADER and self.open_term >= self._raft.term and self.may_acknowledge()
         return is_open and not self.is_founding() and (not self._logs_time or self.knows_time())
 
@@ -190,8 +196,10 @@ class Leadership:
         """Return when to stop holding requests for the new leader that is expected after a leadership transfer, µs.
 
         Return NEVER while this node lacks the cluster id, or leads but temporarily accepts no proposals.  Those waits
-        end with an event, and have no timeout.
+        end with an event, and have no timeout.  The exception is a backup's pause, whose end is returned.
         """
+        if self.pause is not None:
+            return int(self.pause())
         if self.awaits_cluster_id() or self._is_paused():
             return NEVER
         return self.moves_until

@@ -12,7 +12,7 @@ from typing import Final
 from raftplug.errors import InvalidArgument
 from raftplug.problems import Problem
 from raftplug.replica.environment import Context
-from raftplug.wire.administration import RecordBackup
+from raftplug.wire.administration import FOREIGN_BACKUP, RecordBackup
 from raftplug.wire.description import Description, description_of
 
 _HOUR_MS: Final = 3_600_000
@@ -52,30 +52,41 @@ class Backups:
         If the log is archived for point-in-time recovery, the metadata also gets the backup's last index.
 
         Raises:
-            InvalidArgument: this node is not configured to track backups.
+            InvalidArgument: this node is not configured to track backups, or the backup is from another cluster.
         """
         if not self._limit_ms and not self._has_archive:
             raise InvalidArgument("backups are not recorded without max_backup_age_ms: set it on every node")
+        is_own = self._is_of_this_log(backup)
+        if is_own is False:
+            raise InvalidArgument(f"{FOREIGN_BACKUP}: the group's log does not have its entry {backup.last}")
         now_ms = self._wall_us() // 1000
         # Round the time down, so that many groups share the same metadata.  Keep the rounding error small relative to
         # `max_backup_age_ms`.
         step_ms = min(_STEP_MS, self._limit_ms // 100 + 1)
-        index = backup.last if self._has_archive and self._is_of_this_log(backup) else 0
+        index = backup.last if self._has_archive and is_own else 0
         description = description_of(self._raft.configuration)
         return description._replace(backup_ms=now_ms - now_ms % step_ms, backup_index=index)
 
-    def _is_of_this_log(self, backup: RecordBackup) -> bool:
-        """Return whether the backup was taken from this group's log, rather than from another cluster's.
+    def _is_of_this_log(self, backup: RecordBackup) -> bool | None:
+        """Return whether the backup was taken from this group's log, or None if that cannot be told.
 
         Archived log entries may be deleted up to the last index of the recorded backup.  An index from another
         cluster's backup must never cause that, since the archive does not continue where that backup ends.
         """
         log = self._raft.log
-        if not 0 < backup.last <= log.last_index:
+        if backup.last <= 0:
+            return None
+        if backup.last > log.last_index:
             return False
+        if backup.checksum is not None and backup.last >= log.base_index:
+            # Copies of a data directory share their cluster id, so compare the entry whenever the log still has it.
+            if backup.checksum != log.checksum_at(backup.last):
+                return False
+        elif backup.checksum is not None and not backup.cluster:
+            return None
         if backup.cluster and self._cluster_identity is not None:
             return backup.cluster == (self._cluster_identity.id or b"").hex()
-        return backup.checksum in (None, log.checksum_at(backup.last))
+        return True
 
     def problem(self) -> Problem | None:
         """Return the problem to report if the last backup is too old."""

@@ -8,6 +8,9 @@ the network, and from disk to the state machine.  On disk, all pieces of one sna
 A download may take longer than the interval between two snapshots.  If each new snapshot deleted the previous one, such
 a download would never finish.  So a replaced snapshot is kept while it is being downloaded, and a third snapshot is
 postponed in the meantime.
+
+A backup of several groups *reserves* one snapshot of each, since it downloads them one after another.  A reserved
+snapshot stays on the disk in addition to those two, and postpones nothing.
 """
 
 from __future__ import annotations
@@ -134,6 +137,7 @@ class Snapshots:
         self._read = read
         self._retain_us = _RETAIN_TIMEOUTS * 1000 * settings.election_timeout_ms
         self._previous: StoredSnapshot | None = None  # Replaced, but still being fetched.
+        self._reserved: dict[bytes, tuple[StoredSnapshot, int]] = {}  # By cut: the snapshot, and until when.
         self._requested_at: dict[int, dict[Id, int]] = {}  # When each process last asked for a snapshot, by slot.
         self._garbage: deque[Discarded] = deque(stored.leftovers)  # Pieces to delete; a crash may leave some.
         # Choose a slot above all that are on disk.  That includes leftovers, whose pieces are yet to be deleted.  If
@@ -153,6 +157,7 @@ class Snapshots:
 
     def report_damage(self, snapshot: StoredSnapshot, text: str) -> None:
         """Handle an unreadable snapshot: have it replaced if it is current, or delete it if it is the previous one."""
+        self._release_where(lambda reserved, _: reserved.slot == snapshot.slot)
         if self._previous is not None and snapshot.slot == self._previous.slot:
             self.discard_previous()
         elif self.current is not None and snapshot.slot == self.current.slot and not self.is_damaged:
@@ -221,7 +226,8 @@ class Snapshots:
 
     def _durable(self) -> list[StoredSnapshot]:
         """Return the snapshots that can be downloaded."""
-        return [snapshot for snapshot in (self.current, self._previous) if snapshot is not None]
+        reserved = (snapshot for snapshot, _ in self._reserved.values())
+        return [snapshot for snapshot in (self.current, self._previous, *reserved) if snapshot is not None]
 
     def offer(self, message: Message) -> None:
         """Fill in a SNAPSHOT message with the current snapshot's metadata, which the Raft core does not know."""
@@ -240,6 +246,7 @@ class Snapshots:
             held={
                 "snapshots in the making": int(self.making is not None),
                 "previous snapshots": int(self._previous is not None),
+                "reserved snapshots": len(self._reserved),
                 "patches": len(self.patches),
                 "pieces to discard": len(self._garbage),
             },
@@ -271,6 +278,32 @@ class Snapshots:
         requested_at = self._requested_at.get(snapshot.slot)
         return max(requested_at.values()) + self._retain_us if requested_at else 0
 
+    # -- reservations ---------------------------------------------------------------------------------------------
+
+    def reserve(self, cut: bytes, snapshot: StoredSnapshot, until: int) -> None:
+        """Keep a durable snapshot for the backup with the id `cut`, even if newer snapshots replace it."""
+        self._reserved[cut] = snapshot, until
+
+    def extend_reservation(self, cut: bytes, until: int) -> None:
+        """Keep the snapshot that is reserved for `cut` longer, unless it has been released."""
+        if cut in self._reserved:
+            self._reserved[cut] = self._reserved[cut][0], until
+
+    def release(self, cut: bytes) -> None:
+        """End the reservation for `cut`, if there is one, and delete its snapshot unless something else needs it."""
+        if cut in self._reserved:
+            snapshot, _ = self._reserved.pop(cut)
+            if all(each.slot != snapshot.slot for each in self._durable()):
+                self.discard(snapshot.slot, snapshot.count)
+
+    def release_replaced(self) -> None:
+        """End the reservations of all snapshots but the current one, because the disk is short of space."""
+        self._release_where(lambda reserved, _: reserved is not self.current)
+
+    def _release_where(self, matches: Callable[[StoredSnapshot, int], bool]) -> None:
+        for cut in [cut for cut, reservation in self._reserved.items() if matches(*reservation)]:
+            self.release(cut)
+
     # -- making ---------------------------------------------------------------------------------------------------
 
     def forget_downloads(self, silent_since: int) -> None:
@@ -289,9 +322,11 @@ class Snapshots:
 
         Only two snapshots are kept, so a new one evicts the previous one.  It must wait while that is being downloaded.
         """
-        if self.making is not None:
-            return False
-        return self._previous is None or not self._is_fetched(self._previous, now)
+        return self.making is None and not self.is_previous_fetched(now)
+
+    def is_previous_fetched(self, now: int) -> bool:
+        """Return whether the snapshot before the current one is being downloaded."""
+        return self._previous is not None and self._is_fetched(self._previous, now)
 
     def make(self, index: int, term: int, checksum: int, stream: Iterator[bytes]) -> SnapshotBuilder:
         """Start building a snapshot from `stream`, which yields the bytes of the state at `index`.
@@ -320,6 +355,8 @@ class Snapshots:
             self.patches = {
                 member: patch for member, patch in self.patches.items() if now < self._patch_retained_until(patch)
             }
+        if self._reserved:
+            self._release_where(lambda _, until: now >= until)
         if now >= self.shortage.retry_at:
             self.shortage.retry_at = 0
         if self.making is not None and now >= self.making.paused_until:
@@ -336,6 +373,8 @@ class Snapshots:
             due = min(due, self._retained_until(self._previous))
         if self.patches:
             due = min(due, *map(self._patch_retained_until, self.patches.values()))
+        if self._reserved:
+            due = min(due, *(until for _, until in self._reserved.values()))
         return due
 
     def _patch_retained_until(self, patch: Patch) -> int:
@@ -390,7 +429,9 @@ class Snapshots:
             self.discard(obsolete.slot, obsolete.count)
 
     def discard(self, slot: int, count: int) -> None:
-        """Schedule the first `count` pieces in a slot for deletion by later writes."""
+        """Schedule the first `count` pieces in a slot for deletion by later writes, unless the slot is reserved."""
+        if any(snapshot.slot == slot for snapshot, _ in self._reserved.values()):
+            return  # `release` calls this method again.
         self._requested_at.pop(slot, None)
         if count:
             self._garbage.append(Discarded(slot, 0, count))
