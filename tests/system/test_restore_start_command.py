@@ -49,7 +49,7 @@ def start_command(backup, *options, **environment):
 )
 def test_start_command_keeps_the_configured_groups_and_marks_missing_options(backup, file, configuration, expected):
     file.write_text(f"[raftplug]\n{configuration}")
-    assert start_command(backup, RAFTPLUG_CONFIG=str(file)) == expected
+    assert start_command(backup, "--group=a", "--group=b", RAFTPLUG_CONFIG=str(file)) == expected
 
 
 def test_start_command_repeats_a_configuration_file_from_the_command_line(backup, file):
