@@ -112,6 +112,7 @@ def delay_steps_at(site, monkeypatch, node, step, seconds):
     monkeypatch.setattr(cut.Admin, "ask_node", ask_late)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("options", [[], ["--id", "n3"], ["--group", "b", "--group", "a"]])
 def test_backup_under_load_has_the_cause_of_every_message_and_delays_writes_briefly(site, monkeypatch, options):
     delay_steps_at(site, monkeypatch, "n2", Step.PAUSE, 0.04)
@@ -150,6 +151,7 @@ def test_backup_starts_over_if_a_new_leader_takes_writes_during_the_pause(site, 
     assert site.check_backup() == 5
 
 
+@pytest.mark.slow
 def test_backup_takes_no_snapshot_from_a_deposed_leader_that_lacks_acknowledged_writes(site, monkeypatch):
     """After the command has found n1, n1 loses contact with the other nodes, and a new leader of a takes a message."""
 
@@ -228,6 +230,7 @@ def test_writes_resume_and_snapshots_are_released_if_the_backup_command_dies(sit
     assert not any(snapshots.inspect().held.values())
 
 
+@pytest.mark.slow
 def test_slow_copy_keeps_the_later_groups_snapshots_while_newer_ones_replace_them(site, monkeypatch):
     def stall():
         for _ in range(3):
@@ -241,6 +244,7 @@ def test_slow_copy_keeps_the_later_groups_snapshots_while_newer_ones_replace_the
     assert not any(site.nodes["n2"]._runtime.loop.drivers["b"].snapshots.inspect().held.values())
 
 
+@pytest.mark.slow
 def test_concurrent_backups_are_each_consistent(site):
     def back_up():
         with Client(site.url, "a") as client:

@@ -76,8 +76,9 @@ def spooled(site, group="a"):
     return sorted((site.root / "n1/unarchived").glob(f"*/group-{group}/*.log"))
 
 
-@pytest.mark.parametrize("how", ["fails", "hangs"])
-@pytest.mark.parametrize("interruption", [None, "stop", "kill"])
+@pytest.mark.slow_cases
+@pytest.mark.parametrize("how", ["hangs", "fails"])
+@pytest.mark.parametrize("interruption", ["kill", "stop", None])
 def test_entries_wait_on_the_data_disk_and_leave_no_gap_while_the_archive_is_away(site, how, interruption):
     with archive_away(how):
         write(site, range(100))
@@ -140,8 +141,9 @@ def test_erasure_removes_entries_that_wait_for_the_archive(site, is_archive_off)
         assert is_archive_off or "archive_gap" in site.codes("n1", "notes")
 
 
-@pytest.mark.parametrize("end", ["stop", "kill"])
-@pytest.mark.parametrize("auto_join", [True, False])
+@pytest.mark.slow_cases
+@pytest.mark.parametrize("end", ["kill", "stop"])
+@pytest.mark.parametrize("auto_join", [False, True])
 def test_nodes_without_data_do_not_bootstrap_while_their_archive_has_entries(tmp_path, end, auto_join):
     """Killed nodes leave their discovery records behind, so the empty nodes get past their startup checks."""
     with Deployment(tmp_path, settings=settings_in(tmp_path), auto_join=auto_join) as site:

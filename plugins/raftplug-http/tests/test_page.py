@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 import redis
 from etcd_oracle import free_ports
-from raftplug_kv import KV, DistributedDict
+from raftplug_kv import KV, DistributedDict, delete
 from served import Served, ask, served, wait_until_ready
 
 from raftplug import Client, Gauge, Node, StateMachine
@@ -256,12 +256,15 @@ def test_page_reports_that_redis_has_reached_maxmemory(tmp_path: Path, browser: 
 
 def test_page_loads_the_remaining_keys_when_all_shown_keys_are_deleted(tmp_path, browser):
     with served(tmp_path) as cluster:
-        ask(f"{cluster.urls['n1']}/key", {f"k/{number:03}": "1" for number in range(300)})
+        for hundred in range(3):
+            keys = {f"k/{hundred}{number:02}": "1" for number in range(100)}
+            assert ask(f"{cluster.urls['n1']}/key", keys)[0] < 300
         page = opened(browser, cluster.urls["n1"])
         page.fill("#prefix", "k/")
         see(page, "#count", "300")
         see(page, "#live", "live, revision")
-        KV(cluster.nodes["n1"]).delete(b"k/000", b"k/250")
+        with Client(cluster._hub) as client:
+            KV(client).txn([], success=[delete(b"k/000", b"k/250")])
         see(page, "#keys tbody tr:first-child", "k/250")
         expect(page.locator("#keys tbody tr")).to_have_count(50)
         expect(page.locator("#count")).to_have_text("50")

@@ -172,8 +172,10 @@ class ConsistentCut:
         rows: dict[Route, dict[str, Readiness]] = {}
         leaders: dict[str, Route] = {}
         has_old_node = False
+        interval_s = _QUICK_POLL_S
         while pending and (len(leaders) < len(self._nodes) or not needed.isdisjoint(pending)):
-            self._clock.sleep(_QUICK_POLL_S)
+            self._clock.sleep(interval_s)
+            interval_s = min(2 * interval_s, _POLL_S)
             for route in [route for route, future in pending.items() if future.done()]:
                 try:
                     rows[route] = {group: Readiness(*row) for group, row in pending.pop(route).result().items()}
