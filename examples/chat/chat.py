@@ -13,8 +13,8 @@ from pathlib import Path
 from uuid import uuid4
 
 import uvicorn
-from raftplug_kv import AsyncKV, KeyValue, compare, put
-from raftplug_kv.client import prefix_end
+from raftplug_kv import AsyncKV, KeyValue
+from raftplug_kv.client import compare, prefix_end, put
 from starlette.applications import Starlette
 from starlette.responses import FileResponse
 from starlette.routing import Route, WebSocketRoute

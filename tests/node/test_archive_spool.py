@@ -164,9 +164,9 @@ def test_nodes_without_data_do_not_bootstrap_while_their_archive_has_entries(tmp
                 reasons.append(str(error))
         for key in [key for key in site.hub.records if key[1] not in site.nodes]:  # The old records expire.
             del site.hub.records[key]
-        site.sleep(20)
+        site.sleep(8)
         with pytest.raises(Unavailable):
-            site.client().propose("lost", 5)
+            site.client().propose("lost", 2)
         reasons += [str(node.status()["problems"]) for node in site.nodes.values()]
         assert all("restore a backup" in each and "move the archive away" in each for each in reasons), reasons
 

@@ -5,7 +5,7 @@ import math
 from unittest import mock
 
 THRESHOLDS = {
-    "backup": "raftplug.cli.backup._QUIET_S",  # "has no leader; waiting"
+    "backup": "raftplug.cli.copying._QUIET_S",  # "has no leader; waiting"
     "dev": "raftplug.cli.dev._CHECK_S",  # New problems, such as a slow disk.
     "doctor": "raftplug.cli.doctor._SLOW_REDIS_MS",
     "rehearse": "raftplug.cli.rehearse._PROGRESS_INTERVAL_S",

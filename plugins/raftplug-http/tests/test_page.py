@@ -12,7 +12,8 @@ from typing import Any
 import pytest
 import redis
 from etcd_oracle import free_ports
-from raftplug_kv import KV, DistributedDict, delete
+from raftplug_kv import KV, DistributedDict
+from raftplug_kv.client import delete
 from served import Served, ask, served, wait_until_ready
 
 from raftplug import Client, Gauge, Node, StateMachine
