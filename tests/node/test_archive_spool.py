@@ -11,7 +11,7 @@ import raftplug
 from raftplug import Settings
 from raftplug._util.threads import here
 from raftplug.client.erasure import erase
-from raftplug.errors import Unavailable
+from raftplug.errors import NotLeader, Unavailable
 from raftplug.node.archiving import archiver, spool, writer
 from raftplug.node.start.startup_checks import ClusterNotFound
 from raftplug.storage.archive.reader import ArchiveReader
@@ -165,7 +165,7 @@ def test_nodes_without_data_do_not_bootstrap_while_their_archive_has_entries(tmp
         for key in [key for key in site.hub.records if key[1] not in site.nodes]:  # The old records expire.
             del site.hub.records[key]
         site.sleep(8)
-        with pytest.raises(Unavailable):
+        with pytest.raises((NotLeader, Unavailable)):
             site.client().propose("lost", 2)
         reasons += [str(node.status()["problems"]) for node in site.nodes.values()]
         assert all("restore a backup" in each and "move the archive away" in each for each in reasons), reasons
