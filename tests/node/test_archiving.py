@@ -48,7 +48,10 @@ def folder():
 
 @pytest.fixture
 def cluster(folder):
-    settings = Settings(archive_dir=folder, snapshot_entries=20, keep_entries=2, max_backup_age_ms=600_000)
+    # Without `strict_outcomes`, the first snapshot follows the 20th entry.
+    settings = Settings(
+        archive_dir=folder, snapshot_entries=20, keep_entries=2, max_backup_age_ms=600_000, strict_outcomes=0
+    )
     with VirtualCluster(Counter, settings) as cluster:
         cluster.leader()
         yield cluster

@@ -45,7 +45,7 @@ def test_a_clean_stop_leaves_a_snapshot_of_every_group(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_kill_leaves_no_snapshot() -> None:
-    with ThreeNodes(Counter) as three:
+    with ThreeNodes(Counter, settings=Settings(strict_outcomes=0)) as three:  # Or the leader would take a first one.
         assert three.nodes["n1"].propose({"add": 1}).result(10) == 1
         assert three.nodes["n1"].read(None) == 1  # A follower gets the result before it has applied the entry.
         three.restart("n1")

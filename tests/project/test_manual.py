@@ -201,7 +201,7 @@ def test_examples_of_the_replicated_classes_guide_run():
 
 
 def test_json_example_rejects_deep_nesting_before_it_overflows_the_stack():
-    _, example = blocks(section("replicated.md", "Validate untrusted input"), "python")
+    (example,) = blocks(section("replicated.md", "Validate untrusted input"), "python")
     exec(example, names := {})  # noqa: S102
     assert names["parse"]('{"a": ["\\"' + "[" * 99 + '"]}') == {"a": ['"' + "[" * 99]}
     for text in ("[" * 100_000, '["]",' * 100_000):

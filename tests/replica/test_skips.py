@@ -37,6 +37,10 @@ class Fragile(StateMachine):
         return self.value
 
 
+class Robust(Fragile):
+    is_robust = True
+
+
 class FragileCounter(Counter):
     def apply_transition(self, transition: Any) -> int:
         if transition.get("tag") == "bad":
@@ -216,7 +220,7 @@ def test_fixed_code_executes_an_entry_if_one_member_lacks_the_skip_mark(core: An
     """The fixed code has no grant, so only a leader without the mark executes the entry."""
     world = Mortal(core, Fragile)
     index = world.poison(BAD)
-    world.machine = Counter
+    world.machine = Robust
     for id in IDS:
         if id != forgotten:
             world.skip(id, index)
