@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
-from raftplug import Node
+from raftplug import Node, Settings
 from raftplug.cli import main
 from raftplug.node.start.recovery import recover
 from raftplug.testing import ThreeNodes
@@ -19,7 +19,7 @@ from support.world import Counter
 class Fragile(Counter):
     def apply_transition(self, transition: Any) -> int:
         if transition["add"] < 0:
-            raise RecursionError
+            raise OSError(5, "Input/output error")
         return super().apply_transition(transition)
 
 
