@@ -12,8 +12,8 @@ CHECK_BYTES = 8 << 20
 
 
 def volume_bytes(snapshot_bytes):
-    """Return the disk space that docs/sizing.md asks for."""
-    return 4 * snapshot_bytes + 100 * 10**6
+    """Return the disk space that docs/sizing.md asks for, if writes take two commits."""
+    return 4 * snapshot_bytes + 100 * 10**6 + (64 << 20)
 
 
 def write_burst(deployment, total_bytes, value_bytes, in_flight):
