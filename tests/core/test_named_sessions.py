@@ -193,7 +193,7 @@ def test_sessions_remove_command_removes_by_name_or_by_idle_time():
         assert remove("a", "unknown").output.startswith("removed 1 session from")
         cluster.sleep(20)
         assert pay(cluster, "c") == 3
-        for arguments in ([], ["--idle", "10"], ["b", "--idle", "10s"], [""]):
+        for arguments in ([], ["--idle", "10"], ["--idle", "1M"], ["b", "--idle", "10s"], [""]):
             assert remove(*arguments).exit_code == 2
         assert json.loads(remove("--idle", "10s", "--json").output) == {"removed": 1}
         assert [pay(cluster, name) for name in "abc"] == [4, 5, 3]

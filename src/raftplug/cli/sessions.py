@@ -12,6 +12,8 @@ def _seconds(idle: str) -> float:
     """Parse --idle.  It needs a unit, since "30" would mean seconds, and remove nearly every session."""
     if not idle.strip()[-1:].isalpha():
         raise click.UsageError("--idle needs a duration with a unit, such as 12h or 30d")
+    if idle.strip()[-1] in "mM":
+        raise click.UsageError(f"--idle {idle} means minutes, not months: write days, as in 30d, or minutes as in 5min")
     return reading.duration(idle)
 
 
