@@ -13,8 +13,6 @@ after the version has risen stops, and says what it needs.
 
 from __future__ import annotations
 
-from collections.abc import Set
-
 from raftplug._base.constants import SEAL, SESSION_TRANSITION, TICK, TRANSITION
 from raftplug._base.ids import Id
 from raftplug._base.protocol import HAS_SEALS, Protocol
@@ -70,7 +68,7 @@ class Founding:
             index = log.find(TICK, index + 1)
         return index
 
-    def has_enough(self, answered: Set[Id]) -> bool:
+    def has_enough(self, answered: set[Id]) -> bool:
         """Whether the leader may raise a version without an answer from any member outside `answered`."""
         raft = self._raft
         configuration = raft.configuration
@@ -86,7 +84,7 @@ class Founding:
         have_run = configuration.directory_ids
         return raft.id in have_run and silent.isdisjoint(have_run)
 
-    def _expects_answer(self, silent: Set[Id]) -> bool:
+    def _expects_answer(self, silent: set[Id]) -> bool:
         """Whether one of the `silent` members is running, and has had less than an election timeout to answer.
 
         The wait needs a limit, because a running node may not run this group.
