@@ -8,7 +8,7 @@ import pytest
 from click.testing import CliRunner
 
 from raftplug import Client, Node, Settings, codec
-from raftplug.cli import backup
+from raftplug.cli import copying
 from raftplug.cli.status import command
 from raftplug.client.restore import restore
 from raftplug.client.status import merge_status
@@ -167,10 +167,10 @@ def test_status_explains_a_backup_that_was_restored_on_only_one_node(tmp_path):
 def test_backup_prints_a_notice_while_the_group_has_no_leader(tmp_path, capsys):
     with Deployment(tmp_path) as cluster:
         client = cluster.start().client()
-        backup._await_leader(client, "a", 600)
+        copying._await_leader(client, "a", 600)
         assert not capsys.readouterr().err
         cluster.stop("n2", "n3")
         cluster.sleep(5)
         with pytest.raises(Unavailable):
-            backup._await_leader(client, "a", 20)
+            copying._await_leader(client, "a", 20)
         assert "group a has no leader" in capsys.readouterr().err

@@ -28,6 +28,7 @@ def running(*nodes, **frames):
 
 NEW, BLANK = Disk(Stage.NEW, node("n1", b"")), Disk(Stage.BLANK, node("n1", b""), founders=PEERS)
 USED = Disk(Stage.USED, node("n1", run_history=RunHistory(since_ms=9)), Place.MOVED)
+ARCHIVED = "new; no node has data, but the [archive](archive.md#after-a-restore-or-recovery) has entries of its groups"
 STARTS = {  # The disk, what is observed, and the verdicts without and with auto_join.
     "used": [(USED, running(), Restart, Restart), (USED, running(node("n2")), Restart, Restart)],
     "new; no cluster exists": [
@@ -35,6 +36,7 @@ STARTS = {  # The disk, what is observed, and the verdicts without and with auto
         (BLANK, running(heard=["n2"]), Found, Wait),
         (BLANK, running(heard=["n2", "n3"]), Found, Found),
     ],
+    ARCHIVED: [(NEW, running(), Wait, Wait), (BLANK, running(heard=["n2", "n3"]), Wait, Wait)],
     "new; the node lost its volume": [(BLANK, running(node("n2"), founded=["n2"]), Wait, Join)],
     "new; the id is not in `peers`": [(Disk(Stage.NEW, node("n4", b"")), running(node("n2")), None, Join)],
     "new; a cluster with other first members serves the group, and is the node's own": [
@@ -69,6 +71,7 @@ def test_every_row_of_the_manuals_startup_table_has_test_cases():
 def test_decide_returns_the_verdict_in_the_manuals_startup_table(row, auto_join):
     for disk, observed, *verdicts in STARTS[row]:
         arguments = {"id": disk.own.id, "groups": ["a"], "peers": PEERS, "bootstrap": True, "auto_join": auto_join}
+        arguments["archive"] = "archive" if row == ARCHIVED else ""
         if verdicts[auto_join] is None:
             with pytest.raises(InvalidArgument):
                 Declared(**arguments)

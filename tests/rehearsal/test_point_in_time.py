@@ -25,7 +25,6 @@ from raftplug._machine.fingerprint import code_of
 from raftplug._machine.machine_factory import for_node
 from raftplug._util.points import microseconds, parse_point, shown_time
 from raftplug.cli import main
-from raftplug.cli.replaying import point_in_time
 from raftplug.cli.replaying.replayer import Replayer
 from raftplug.cli.replaying.span import Span
 from raftplug.client.backup_origin import clusters_of
@@ -44,6 +43,8 @@ ACCEPT = {"RAFTPLUG_ACCEPT_CHANGED_OUTCOMES": "true"}
 
 class Site(Deployment):
     """A deployment whose nodes share one log archive, and that has one base backup."""
+
+    now_us = None  # The time of a restore, if that is not the virtual time.
 
     def __init__(self, root, groups=None, ids=("n1",), seed=0):
         self.archive, self.backup = root / "archive", root / "all.backup"
@@ -84,7 +85,8 @@ class Site(Deployment):
 
     def restore(self, *arguments, machine="Ledger", name="past", **more):
         machine = machine if ":" in machine else f"{__name__}:{machine}"
-        return restore(self, name, self.backup, "--archive", self.archive, "--machine", machine, *arguments, **more)
+        words = self.backup, "--archive", self.archive, "--machine", machine, *arguments
+        return restore(self, name, *words, now_us=self.now_us, **more)
 
     def refusal(self, *arguments, **more):
         before = sorted(self.root.rglob("*"))
@@ -123,12 +125,11 @@ def test_restore_replays_up_to_the_given_index_or_time_or_to_the_archives_end(si
 
 
 @pytest.mark.parametrize("is_still_ahead", [True, False])
-def test_restore_refuses_to_end_at_an_entry_that_a_wrong_clock_has_dated_too_late(site, is_still_ahead, monkeypatch):
+def test_restore_refuses_to_end_at_an_entry_that_a_wrong_clock_has_dated_too_late(site, is_still_ahead):
     """The leader's clock was a year ahead while it logged "two".  Only the later entries show that after the year."""
     two, three, four = map(site.entry, ("two", "three", "four"))
     wrong_us = two.time_us + 365 * 86_400 * 10**6
-    now_us = wrong_us + (-1 if is_still_ahead else 1)
-    monkeypatch.setattr(point_in_time, "time", Mock(wraps=time, time_ns=lambda: 1000 * now_us))
+    site.now_us = wrong_us + (-1 if is_still_ahead else 1)
     site.entries = [each._replace(time_us=wrong_us) if each is two else each for each in site.entries]
     site.rearchive()
     assert "--allow-incomplete" in site.refusal("--before", shown_time(four.time_us), "--save", site.root / "saved")
@@ -165,9 +166,9 @@ def test_restore_with_an_archive_refuses_a_missing_configured_group_before_it_re
     assert "would start empty: b" in site.refusal("--save", site.root / "saved", env=env)
 
 
-def test_restore_to_a_time_shows_the_time_of_the_first_excluded_entry_and_ignores_a_later_gap(site, monkeypatch):
+def test_restore_to_a_time_shows_the_time_of_the_first_excluded_entry_and_ignores_a_later_gap(site):
     two = site.entry("two")
-    monkeypatch.setattr(point_in_time, "time", Mock(wraps=time, time_ns=lambda: 1000 * two.time_us))
+    site.now_us = two.time_us
     point = shown_time(two.time_us)
     os.unlink(site.rearchive()[site.entry("four").index])
     result = site.restore("--before", point)

@@ -182,7 +182,8 @@ def test_node_repairs_its_log_after_a_bit_flip_in_the_journal_file(tmp_path: Pat
             assert nodes[0].propose({"add": 1, "tag": "x" * 500}).result(10) == number
         wait_until(lambda: nodes[2].read(lambda machine: machine.value, consistency="stale") == 200, "it has all")
         nodes[2].stop()
-        file = tmp_path / "n3" / "raftplug.journal.000001.a"
+        # A leader's first snapshot starts another journal file.
+        file = max((tmp_path / "n3").glob("raftplug.journal.*"), key=lambda each: each.read_bytes().count(b"x" * 500))
         data = bytearray(file.read_bytes())
         places = [found.start() for found in re.finditer(b"x" * 500, data)]
         data[places[len(places) // 2] + 100] ^= 1

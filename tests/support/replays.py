@@ -2,6 +2,7 @@
 
 import contextlib
 import importlib
+import time
 from types import SimpleNamespace
 from unittest import mock
 
@@ -9,6 +10,7 @@ from click.testing import CliRunner
 
 from raftplug import Settings
 from raftplug.cli import main
+from raftplug.cli.replaying import point_in_time
 from raftplug.client.backup import Archive
 from support.notices import no_timed_notices
 
@@ -22,10 +24,12 @@ def back_up(deployment, file, groups="a"):
 
 
 @no_timed_notices()
-def restore(deployment, name, *arguments, id="past", peers="past", env=None):
-    """Run `raftplug restore` for the directory `name`."""
+def restore(deployment, name, *arguments, id="past", peers="past", env=None, now_us=None):
+    """Run `raftplug restore` for the directory `name`, at the virtual time unless `now_us` is given."""
     words = ["restore", *arguments, "--id", id, "--peers", peers, "--data-dir", deployment.root / name]
-    return CliRunner().invoke(main, list(map(str, words)), env=env, catch_exceptions=False)
+    wall = mock.Mock(wraps=time, time_ns=lambda: 1000 * (now_us or deployment.clock.wall_us()))
+    with mock.patch.object(point_in_time, "time", wall):
+        return CliRunner().invoke(main, list(map(str, words)), env=env, catch_exceptions=False)
 
 
 @contextlib.contextmanager

@@ -204,7 +204,8 @@ def test_restore_does_not_replay_an_archive_that_may_belong_to_another_cluster(t
     words = "restore", backup, "--archive", tmp_path, "--id", "n1", "--peers", "n1", "--data-dir", tmp_path / "n1"
     assert "may be from another cluster" in run(*words).stderr
     History().archive(tmp_path, (1, 20))
-    assert "up to entry 20 " in succeeded(run(*words)).stdout
+    assert "has later entries than the backup" in run(*words).stderr
+    assert "up to entry 20 " in succeeded(run(*words, "--allow-incomplete")).stdout
 
 
 @pytest.mark.parametrize("seed", range(5))

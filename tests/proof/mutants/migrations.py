@@ -102,7 +102,7 @@ MUTANTS = (
     Mutant(
         "save first: a state without a seal is backed up",
         "replica/snapshots/compaction.py",
-        "Compaction.ask",
+        "Compaction.agreed_snapshot",
         "proven = self.proven()",
         "proven = NEVER",
         tests=_KILLS,

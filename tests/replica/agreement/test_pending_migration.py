@@ -443,13 +443,14 @@ def test_upgrade_from_0_7_0_keeps_a_group_serving_despite_its_failed_migration(t
         version = 2
         migrate = Broken.migrate
 
-    with Wallets(tmp_path) as wallets:
+    with Wallets(tmp_path, settings=Settings(strict_outcomes=0)) as wallets:  # That release's default.
         wallets.is_keyed = is_keyed
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(Upgrades, "is_missing", lambda _, version: version > 6)  # As if a member ran release 0.7.0.
             wallets.deploy(Euros, *IDS)
             wallets.call("deposit", 100)
             wallets.force(Harmless, *IDS)
+        wallets.file["settings"] = Settings()
         for id in IDS:
             wallets.kill(id)
             wallets.roll_out(Harmless, id)

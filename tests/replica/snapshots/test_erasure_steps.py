@@ -89,7 +89,7 @@ def test_a_complete_erasure_leaves_no_older_entry_on_the_disk_or_in_memory(singl
     assert any(SECRET.encode() in row for row in single.stored("log"))
     assert single.answers(index) == [
         "it is making a snapshot",
-        "it is rewriting its journal, which needs free space",
+        "it is rewriting its journal, which needs free space, or entries still wait for the archive",
         None,
     ]
     assert not any(SECRET.encode() in row for row in single.stored("log"))
