@@ -220,10 +220,11 @@ def test_client_keys_and_backup_commands_work_as_documented(site):
     site.follow(*blocks(section("operations.md", "Back up and monitor")))
     backup = section("backup.md", "Backup")
     for _ in range(2):
-        site.follow(blocks(backup)[1], inline(backup, "gunzip < all.backup.gz"))
+        site.follow(blocks(backup)[1])
 
 
 def test_status_and_doctor_find_no_problem_in_the_production_setup(site):
+    (site.root / "cluster.key").chmod(0o600)  # As `raftplug key` creates it.
     assert "3 of 3 up" in site.follow(blocks(section("troubleshooting.md", "Find the problem"))[0])
 
 
