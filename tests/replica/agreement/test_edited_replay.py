@@ -7,6 +7,7 @@ import pytest
 from raftplug import Settings, Snapshot, StateMachine
 from raftplug._machine import code_walk, fingerprint
 from raftplug.errors import RaftplugError
+from raftplug.replica.leader.upgrades import Upgrades
 from support.deployment import IDS, Deployment
 
 
@@ -142,3 +143,15 @@ def test_members_whose_sources_always_differ_follow_the_leader_without_copying(t
         site.client().propose(5)
         assert [site.nodes[id].read(None) for id in IDS] == [5] * 3
     assert "has copied the state" not in caplog.text
+
+
+def test_edited_code_still_replays_what_an_earlier_release_has_logged(tmp_path):
+    class Rewritten(Prices):
+        def apply_transition(self, amount):
+            self.price = amount + self.price
+
+    with alone(tmp_path) as site:
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(Upgrades, "is_missing", lambda _, version: version > 8)
+            write_and_kill(site.start("n1"), "n1")
+        assert site.start("n1", groups={"a": Rewritten}).client().read(None) == 5

@@ -10,6 +10,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftplug._base.constants import NEVER, SEAL
+from raftplug._base.protocol import REFUSES_EDITED_REPLAYS
 from raftplug._machine.fingerprint import STABLE, Code, is_edit_of
 from raftplug.replica.agreement.entries import Seal
 from raftplug.replica.environment import Context
@@ -38,6 +39,7 @@ class EditedReplay:
         # The checksums of a `Replicated` class cover its state changes.
         self._applies = has_snapshots and not abilities.tracks and code.id != STABLE
         self._has_digests = abilities.has_digest and context.settings.digest_entries > 0
+        self._applier = applier
         self._code = code
         self._raft = context.raft
         self._may_change = context.core.may_change
@@ -60,6 +62,8 @@ class EditedReplay:
         """
         if not self._applies or seal.code.id == self._code.id:
             return False
+        if self._applier.sessions.protocol.version < REFUSES_EDITED_REPLAYS:
+            return False  # What an earlier release has logged must replay as it did there.
         has_digest = seal.sums.digest >= 0 or seal.sums.index <= granted_until
         if self._has_digests and has_digest:
             return False
