@@ -255,7 +255,7 @@ def test_member_replaying_the_whole_log_also_skips_a_skipped_entry_or_stops_if_i
     world.skip_everywhere(index)
     assert world.values() == [1, 1, 1]
     late = next(id for id in IDS if id != world.elect())
-    world.rows[late].outcome_file, world.machine = None, Counter  # As a new member, it has neither mark nor record.
+    world.rows[late].outcome_file, world.machine = None, Robust  # As a new member, it has neither mark nor record.
     world.restart(late, declared=REPAIRED)
     if entry_by_entry:  # It learns that the entry is committed before it learns of the decision.
         world.raft(late).resume(index)
