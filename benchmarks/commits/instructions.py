@@ -109,6 +109,7 @@ class Trio:
         writes: whether the client makes no reads.
         replicated: whether the state machine is a `Replicated` class.
         step_us: the time that passes for each round of commits on the leader.
+        strict_outcomes: the setting of that name.
     """
 
     def __init__(
@@ -120,6 +121,7 @@ class Trio:
         writes: bool = False,
         replicated: bool = False,
         step_us: int = 0,
+        strict_outcomes: int = 1,
     ) -> None:
         self._writes, self._step_us = writes, step_us
         self._operations = (
@@ -127,7 +129,7 @@ class Trio:
         )
         self.now = 1_000_000
         self._measured = measured
-        settings, digest = Settings(), names_digest("bench", IDS)
+        settings, digest = Settings(strict_outcomes=strict_outcomes), names_digest("bench", IDS)
         clusters = default()
         self.nodes: list[NodeLoop] = []
         machine = import_module("raftplug_kv.machine").Machine if kv else Account if replicated else Machine

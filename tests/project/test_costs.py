@@ -79,7 +79,7 @@ def test_commit_stays_within_its_budget_of_bytecodes_system_calls_and_redis_comm
 
     instructions = benchmark("commits/instructions")
     instructions.postpone_periodic_work(monkeypatch.setattr)
-    trio = instructions.Trio(valkey_server.url, tmp_path, measured)
+    trio = instructions.Trio(valkey_server.url, tmp_path, measured, strict_outcomes=0)  # One commit per write.
     for _ in range(20):
         trio.commit(1)
     begun, before = True, commands(valkey_server)
