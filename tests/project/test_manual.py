@@ -192,7 +192,7 @@ def test_examples_of_the_keyed_objects_and_side_effects_guides_run(capsys):
 @pytest.mark.every_commit
 def test_examples_of_the_replicated_classes_guide_run():
     guide = (DOCS / "replicated.md").read_text()
-    define, call, wait, mirror, stored, _, own, validate, _, test = blocks(guide, "python")
+    define, call, wait, mirror, stored, _, own, validate, test = blocks(guide, "python")
     wait = textwrap.indent(wait.replace("timeout=30", "timeout=0") + "    break", "    ")
     cluster = "from raftplug.testing import ThreeNodes\nthree = ThreeNodes(Stock).__enter__()\nclient = three.client\n"
     end = "import asyncio\nasyncio.run(main())\nthree.__exit__()\ntest_a_hold_expires()"
