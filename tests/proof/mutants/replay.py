@@ -110,6 +110,16 @@ MUTANTS = (
         ),
     ),
     Mutant(
+        "edited code is refused for the entries of an earlier release",
+        "replica/agreement/edited_replay.py",
+        "EditedReplay.is_unproven",
+        "self._applier.sessions.protocol.version < REFUSES_EDITED_REPLAYS",
+        "False",
+        tests=(
+            "tests/replica/agreement/test_edited_replay.py::test_edited_code_still_replays_what_an_earlier_release_has_logged",
+        ),
+    ),
+    Mutant(
         "another Python counts as an edit",
         "_machine/fingerprint.py",
         "is_edit_of",
