@@ -231,7 +231,6 @@ def test_is_replaced_holds_after_a_recovery_unless_the_cluster_served_or_took_ov
         pytest.param(0, {}, False, False, id="no write"),
         pytest.param(300, {"led_ms": 250}, False, True, id="the original served at its start"),
         pytest.param(300, RETURNED | {"written_ms": 450}, True, False, id="the original has written since"),
-        pytest.param(300, {"led_ms": 50, "outages": None}, False, True, id="release 0.5.0"),
     ],
 )
 def test_has_taken_place_and_wrote_last_depend_on_when_the_original_served(
@@ -241,9 +240,8 @@ def test_has_taken_place_and_wrote_last_depend_on_when_the_original_served(
     assert (facts.has_taken_place, facts.wrote_last) == (has_taken_place, wrote_last)
 
 
-@cases(("outages", "follows_loss"), [((), True), (None, False)], ids=["present release", "release 0.5.0"])
-def test_follows_loss_uses_earlier_outages_only_if_both_clusters_record_them(outages, follows_loss):
-    assert facts_of(copy(outages=outages), original(led_ms=500, outages=((50, 150),))).follows_loss is follows_loss
+def test_follows_loss_uses_earlier_outages():
+    assert facts_of(copy(), original(led_ms=500, outages=((50, 150),))).follows_loss
 
 
 @cases(

@@ -48,7 +48,7 @@ def test_the_manual_has_a_row_for_each_rule_and_for_seniority():
 def test_exactly_one_of_a_copy_and_its_original_may_run_for_any_run_histories():
     def variants(id, cluster, since, outages):
         for is_led, written_ms, taken_ms, origin, (paused_ms, resumed_ms), earlier in product(
-            [False, True], [0, 300, 400], [0, 250], ["", "there"], outages, [None, ((50, 220),)]
+            [False, True], [0, 300, 400], [0, 250], ["", "there"], outages, [(), ((50, 220),)]
         ):
             run_history = RunHistory(since, 500, written_ms, paused_ms, resumed_ms, taken_ms, origin, outages=earlier)
             yield record(id, cluster, run_history, is_led)
@@ -65,13 +65,11 @@ def test_exactly_one_of_a_copy_and_its_original_may_run_for_any_run_histories():
         (((50, 350),), Ground.SUCCESSION),
         (((50, 150),), None),  # The original was back before the copy ran.
         (((150, 350),), None),  # The original had a leader when the copy was made.
-        (None, None),  # Release 0.5.0 would not yield.
     ],
 )
 def test_copy_prevails_over_the_originals_later_writes_only_if_the_original_was_lost(outages, ground):
     copy = record("n1", NEW, RunHistory(200, 500, written_ms=300, outages=()))
-    paused_ms, resumed_ms = (360, 370) if outages else (50, 350)
-    old = record("n2", OLD, RunHistory(1, 500, 400, paused_ms, resumed_ms, outages=outages))
+    old = record("n2", OLD, RunHistory(1, 500, 400, 360, 370, outages=outages))
     assert prevails([copy], [old]) is ground
     assert prevails([old], [copy]) is (None if ground else Ground.ORIGINAL)
 
@@ -98,7 +96,7 @@ def test_read_run_history_round_trips_and_accepts_older_and_newer_formats():
     run_history = RunHistory(1, 2, 3, 4, 5, 6, "there", "prod", 7, ((8, 9),))
     assert read_run_history(run_history.plain()) == read_run_history([*run_history.plain(), "later"]) == run_history
     for more in ([], [7], [7, [[8]]], [7, "89"], [None, []]):
-        assert read_run_history([*run_history.plain()[:8], *more]) == run_history._replace(arrived_ms=1, outages=None)
+        assert read_run_history([*run_history.plain()[:8], *more]) == run_history._replace(arrived_ms=1, outages=())
 
 
 @pytest.mark.parametrize("remedy", [remedy for remedy in Remedy if remedy is not Remedy.UNKNOWN], ids=lambda r: r.name)

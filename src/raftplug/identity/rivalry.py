@@ -106,11 +106,6 @@ def seniority(side: Side) -> tuple[int, int, bytes]:
 
 def facts_of(one: Side, rival: Side) -> Facts:
     """Derive the facts about the cluster `one` from its discovery records and those of the conflicting cluster."""
-    # Releases up to 0.5.0 know only the last outage, and lack the SUCCESSION rule.  If any node runs such a release,
-    # use the same limited information, so that both clusters reach the same verdict.
-    has_old_release = any(node.run_history.outages is None for node in (*one, *rival))
-    if has_old_release:
-        rival = [node._replace(run_history=node.run_history._replace(outages=None)) for node in rival]
     is_copy = lineage.is_copy(one, rival) or lineage.is_outlived(one, rival)
     has_other_name = _has_other_name(one, rival, is_copy)
     written_ms = max(node.run_history.written_ms for node in one)
@@ -120,7 +115,7 @@ def facts_of(one: Side, rival: Side) -> Facts:
         is_copy=is_copy,
         has_other_name=has_other_name,
         follows_loss=not has_other_name and lineage.follows_loss(one, rival),
-        has_taken_place=written_ms > 0 and began_in_outage and not has_old_release,
+        has_taken_place=written_ms > 0 and began_in_outage,
         was_abandoned=lineage.was_abandoned(one, rival),
         wrote_last=written_ms > 0 and not lineage.went_on(rival, written_ms),
         is_empty=all(node.claim.is_empty for node in one),

@@ -101,7 +101,7 @@ class LastLocation:
 
     def __init__(self, wall_ms: Callable[[], int], path: str | None = None, place: list[str] | None = None) -> None:
         now = wall_ms()
-        self.run_history = RunHistory(since_ms=now, outages=())
+        self.run_history = RunHistory(since_ms=now)
         self.arrival = Arrival.HOME
         self.away: RunHistory | None = None
         self.submit: Callable[[Job], object] = lambda job: job()
@@ -143,7 +143,7 @@ class LastLocation:
         self._loaded = stays
         self._has_settled = False
         now = self._wall_ms()
-        self.run_history = RunHistory(since_ms=now, name=name, outages=())
+        self.run_history = RunHistory(since_ms=now, name=name)
         if stays:
             last = stays[-1]
             if last.place == self._place:
@@ -326,7 +326,7 @@ def _read_stay(plain: object) -> Stay | None:
     match plain:
         case [[_, *_] as place, fields]:  # The location must not be empty.
             run_history = read_run_history(fields) or RunHistory()
-            return Stay([str(digest) for digest in place], run_history._replace(outages=run_history.outages or ()))
+            return Stay([str(digest) for digest in place], run_history)
     return None
 
 
@@ -349,7 +349,7 @@ def _with_outage(run_history: RunHistory, paused_ms: int, resumed_ms: int) -> Ru
         start, end = outage
         return (end - start) / max(1, paused_ms - start)
 
-    outages = list(run_history.outages or ())
+    outages = list(run_history.outages)
     # Move the previous outage, if it has ended, to the list of earlier outages.
     has_begun = run_history.paused_ms > 0
     has_ended = run_history.paused_ms < run_history.resumed_ms < NEVER
