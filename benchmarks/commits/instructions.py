@@ -156,16 +156,20 @@ class Trio:
             generator=random.Random(9),
         )
         self._elect()
+        self._write_first()
+
+    def _let_time_pass(self) -> None:
+        self.now += 2_000
+        for node in self.nodes:
+            node.turn()
+            node.cluster.wait(0.0005)
+        self.client.turn(self.now)
+        self.client.cluster.wait(0.0005)
 
     def _elect(self) -> None:
         """Let time pass until one node leads and all follow it."""
         for _ in range(10_000):
-            self.now += 2_000
-            for node in self.nodes:
-                node.turn()
-                node.cluster.wait(0.0005)
-            self.client.turn(self.now)
-            self.client.cluster.wait(0.0005)
+            self._let_time_pass()
             drivers = [node.drivers["bench"] for node in self.nodes]
             follow = {driver.leader for driver in drivers} <= set(IDS) and self.client.knows_nodes()
             if follow and len({driver.applied for driver in drivers}) == 1 and self.now > 3_000_000:
@@ -174,6 +178,14 @@ class Trio:
             raise SystemExit("no leader was elected")
         self.nodes.sort(key=lambda node: node.drivers["bench"].raft.role != LEADER)
         self.leader, *self.followers = self.nodes
+
+    def _write_first(self) -> None:
+        """Make the first write while the clock runs, since the leader may take a snapshot before it."""
+        transition, future = codec.encode(self._operations[0]), Future()
+        self.leader.propose(self.leader.drivers["bench"], transition, future, self.now + 10_000_000)
+        while not future.done():
+            self._let_time_pass()
+        future.result()
 
     def _visit(self, role: str, nodes: list[NodeLoop]) -> None:
         for node in nodes:
