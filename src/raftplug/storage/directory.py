@@ -33,8 +33,9 @@ PLACE_NAME: Final = "place"
 RESIDENCE_NAME: Final = "residence"
 """The file that records the prefix under which the directory last ran, and the prefix under which it was refused."""
 SCRUBBED_NAME: Final = "scrubbed"
-SPOOL_NAME: Final = "unarchived"
 """The file that records when the last scrub ended."""
+SPOOL_NAME: Final = "unarchived"
+"""The folder in which entries wait while the archive is away."""
 _OTHERS: Final = 0o077  # Permission bits of other users.
 _PID_BYTES: Final = 20
 

@@ -18,9 +18,8 @@ from raftplug._base.constants import FIRST_CHANGING_ACT, SEAL, SEAL_HEAD, SEALIN
 from raftplug._machine.fingerprint import Code
 from raftplug.errors import MalformedMessage
 
-_ENTRY: Final = Struct(
-    f"{SEAL_HEAD.format}?8s"
-)  # The act, the `Sums`, `is_unordered` and the code's id, before its label.
+# The act, the `Sums`, `is_unordered` and the code's id.  The code's label follows.
+_ENTRY: Final = Struct(f"{SEAL_HEAD.format}?8s")
 
 
 class Act(IntEnum):

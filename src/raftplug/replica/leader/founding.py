@@ -45,15 +45,15 @@ class Founding:
 
     def is_new(self) -> bool:
         """Whether the group's first versions have yet to be logged."""
-        return self._is_empty() and not self._founded_at()
+        return self._negotiates() and not self.has_state() and not self._founded_at()
 
     def is_over(self) -> bool:
         """Whether the group's first versions are committed, so that every later request sees them."""
-        return not self._is_empty() or 0 < self._founded_at() <= self._raft.commit
+        return not self._negotiates() or self.has_state() or 0 < self._founded_at() <= self._raft.commit
 
-    def _is_empty(self) -> bool:
-        """Whether the group negotiates its versions, which little-raft's `Replica` does not, and has no state."""
-        return not self.has_state() and self._node.protocol_of(self._raft.id) >= HAS_SEALS
+    def _negotiates(self) -> bool:
+        """Whether the group negotiates its versions, which little-raft's `Replica` does not."""
+        return self._node.protocol_of(self._raft.id) >= HAS_SEALS
 
     def _founded_at(self) -> int:
         """Return the index of the entry that completes the founding, or 0 if the log has none.
