@@ -35,7 +35,7 @@ RESIDENCE_NAME: Final = "residence"
 SCRUBBED_NAME: Final = "scrubbed"
 """The file that records when the last scrub ended."""
 SPOOL_NAME: Final = "unarchived"
-"""The folder in which entries wait while the archive is away."""
+"""The folder in which entries wait for the archive."""
 _OTHERS: Final = 0o077  # Permission bits of other users.
 _PID_BYTES: Final = 20
 

@@ -18,7 +18,7 @@ from raftplug_queue.celery.servers import translate
 from raftplug_queue.machine.requests import MAX_TTL_S, SECOND
 
 _logger = logging.getLogger("raftplug.queue")
-# Use `Client`'s own default object: only with that object does it warn that RAFTPLUG_PREFIX is ignored.
+# Use `Client`'s own default object: only with that object does it refuse a conflicting RAFTPLUG_PREFIX.
 _DEFAULT_PREFIX: Final = signature(Client).parameters["prefix"].default
 _OWN: Final = ("url", "group", "prefix", "key_file", "ttl", "timeout", "attempts", "confirm")
 _HONOURED: Final = {
