@@ -24,10 +24,16 @@ from support import servers
 valkey_server = servers.valkey_server
 COMMITS = 100
 SYSTEM_CALLS = {"fdatasync", "getrusage", "poll", "pwrite", "recv", "recv_into", "send", "thread_time_ns"}
-LIMITS = {"leader": (500, 3), "followers": (680, 5)}
-"""Per commit and role: the bytecodes, and the system calls that Python makes.  Both followers count together."""
-COMMANDS = 8.5
-"""Redis commands per commit, from all nodes.  Each costs one or two system calls on both the node and the server."""
+LIMITS = {
+    ("leader", 0): (500, 3, 8.5),
+    ("followers", 0): (680, 5, 8.5),
+    ("leader", 1): (1150, 5, 17),
+    ("followers", 1): (1700, 9, 17),
+}
+"""Per write, by role and `strict_outcomes`: the bytecodes, the system calls that Python makes, and the Redis commands.
+
+Both followers count together.  The commands are those of all nodes.  With `strict_outcomes`, a write takes two commits.
+"""
 
 
 def benchmark(name: str) -> ModuleType:
@@ -46,10 +52,10 @@ def benchmark(name: str) -> ModuleType:
 
 @pytest.mark.slow
 @pytest.mark.server
-@pytest.mark.parametrize("role", LIMITS)
+@pytest.mark.parametrize(("role", "strict_outcomes"), LIMITS)
 @pytest.mark.every_commit
 def test_commit_stays_within_its_budget_of_bytecodes_system_calls_and_redis_commands(
-    role: str, valkey_server: EmbeddedServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    role: str, strict_outcomes: int, valkey_server: EmbeddedServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if core.name != "cython":
         pytest.skip("the rules are compiled where it matters")
@@ -79,16 +85,16 @@ def test_commit_stays_within_its_budget_of_bytecodes_system_calls_and_redis_comm
 
     instructions = benchmark("commits/instructions")
     instructions.postpone_periodic_work(monkeypatch.setattr)
-    trio = instructions.Trio(valkey_server.url, tmp_path, measured, strict_outcomes=0)  # One commit per write.
+    trio = instructions.Trio(valkey_server.url, tmp_path, measured, strict_outcomes=strict_outcomes)
     for _ in range(20):
         trio.commit(1)
     begun, before = True, commands(valkey_server)
     for _ in range(COMMITS):
         trio.commit(1)
-    most_bytecodes, most_calls = LIMITS[role]
+    most_bytecodes, most_calls, most_commands = LIMITS[role, strict_outcomes]
     assert bytecodes / COMMITS <= most_bytecodes
     assert calls.total() / COMMITS <= most_calls, calls
-    assert (commands(valkey_server) - before) / COMMITS <= COMMANDS
+    assert (commands(valkey_server) - before) / COMMITS <= most_commands
 
 
 def commands(server: EmbeddedServer) -> int:
