@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from raftplug.testing.simulation.faults.backups import BackupFaults
 from raftplug.testing.simulation.faults.callers import CallerFaults
 from raftplug.testing.simulation.faults.directories import DirectoryFaults
 from raftplug.testing.simulation.faults.disks import DiskFaults
@@ -35,7 +36,7 @@ class Faults(Component):
         self.strangers = Strangers(world)
         self.moments = Moments(world)
         kinds: list[Kind] = [self.network, self.processes, self.disks, self.directories, self.operators]
-        kinds += [self.leaders, self.callers, self.strangers, VolumeFaults(world)]
+        kinds += [self.leaders, self.callers, self.strangers, VolumeFaults(world), BackupFaults(world)]
         # The methods of the enabled faults, in `FAULTS` order.  Faults that are triggered by an event have no method.
         self._do: dict[str, Callable[[], None]] = {
             name: getattr(kind, f"do_{name}")
