@@ -19,7 +19,7 @@ from raftplug.node.start.recovery import recover
 from raftplug.storage.archive.files import Source, read_file, write_file
 from raftplug.storage.archive.reader import ArchiveReader
 from support.deployment import Deployment
-from support.processes import invoke, succeeded
+from support.processes import invoke, refused, succeeded
 from support.replays import back_up, restore
 
 pytestmark = pytest.mark.sim
@@ -240,6 +240,20 @@ def test_deploy_settings_keep_the_archive_bounded_and_restorable_for_400_days(tm
     for series in counts, sizes:
         assert series[20] > 1.5 * series[10]  # It grows for the 21 days of the retention,
         assert max(series) < 1.1 * series[21]  # and then no more.
+
+
+@pytest.mark.parametrize("writer", ["command", "client"])
+def test_record_only_refuses_a_stale_backup(tmp_path, writer):
+    file = tmp_path / "stale.backup"
+    with Site(tmp_path, {"a": "kv"}) as site:
+        site.start("n1").sleep(5)
+        if writer == "client":
+            site.client("a").backup(file, stale=True)
+        else:
+            succeeded(invoke("backup", str(file), "--stale", "--redis", site.url))
+        refused(invoke("backup", str(file), "--record-only", "--redis", site.url), 2, "not recorded", "--stale")
+        site.sleep(1)
+        assert not site.nodes["n1"]._runtime.loop.drivers["a"].membership.backups.last_index()
 
 
 @pytest.mark.parametrize(("has_archive", "more"), [(True, []), (False, []), (True, ["--stale"])])

@@ -178,11 +178,15 @@ def _show_records(file: str, outcomes: dict[str, bool], as_json: bool) -> None:
 
 def _record_file(cluster: ManyGroups, file: str) -> dict[str, bool]:
     """Verify an existing backup file, and ask each group in it to record the backup."""
-    from raftplug.client.backup import verified
+    from raftplug.client.backup import STALE, verified
     from raftplug.storage.filesystem import os_errors
 
     with os_errors(file, "read"), click.open_file(file, "rb") as stream:
         backups = verified(cast(BinaryIO, stream), file)
+    if any(each.no_cut == STALE for each in backups):
+        raise InvalidArgument(
+            f"{file} was not recorded, because {STALE}, and may lack acknowledged writes: take a backup without --stale"
+        )
     origin = max(each.cluster_id for each in backups).hex()  # Not every group has the cluster id in its log.
     placement = cluster.placement_of([each.group for each in backups])
     records = {}

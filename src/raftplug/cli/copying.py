@@ -49,7 +49,9 @@ class Copying:
     def __init__(
         self, cluster: ManyGroups, groups: list[str], id: Id | None, stale: bool, placement: Placement
     ) -> None:
-        self.no_cut = "it was taken with --stale" if stale else ""
+        from raftplug.client.backup import STALE
+
+        self.no_cut = STALE if stale else ""
         self._cluster = cluster
         self._groups = groups
         self._id = id
