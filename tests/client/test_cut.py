@@ -22,6 +22,7 @@ from raftplug.replica.snapshots import cuts
 from raftplug.wire.cut import LEASE_MS, Step
 from support.deployment import IDS, Deployment, Ledger
 from support.processes import invoke, succeeded
+from support.replays import restore as restore_command
 from support.replays import started
 
 pytestmark = pytest.mark.sim
@@ -285,6 +286,20 @@ def test_restore_warns_if_its_groups_come_from_different_cuts(site):
         names.append(str(site.file_name))
     done = succeeded(invoke("restore", *names, "--id=n1", "--peers=n1,n2,n3", f"--data-dir={site.root / 'new'}"))
     assert "no consistent cut" in done.stderr
+
+
+def test_restore_warns_that_a_replay_of_several_groups_has_no_consistent_cut(tmp_path):
+    archive = tmp_path / "archive"
+    with Site(tmp_path, archive_dir=str(archive)) as site:
+        succeeded(site.begin().back_up())
+        site.relay("a", "b")
+        site.sleep(11)  # The nodes archive the message.
+        replay = site.file_name, "--archive", archive, "--machine", "support.deployment:Ledger"
+        both = restore_command(site, "both", *replay)
+        one = restore_command(site, "one", *replay, "--group", "a")
+    assert (both.exit_code, one.exit_code) == (0, 0), both.output + one.output
+    assert "no consistent cut" in both.stderr
+    assert "no consistent cut" not in one.stderr
 
 
 def test_replica_keeps_a_bounded_number_of_cuts_and_never_renews_a_pause(site):

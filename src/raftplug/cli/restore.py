@@ -183,7 +183,7 @@ def command(
             group=list(only) or None,
             settings=Settings.load(),
             progress=progress,
-            check=partial(_check_backups, only, is_replayed=bool(archives)),
+            check=partial(_check_backups, only),
         )
     shown_point = shown_time(microseconds(point)) if isinstance(point, datetime) else point
     if (old := set(map(str, restored.old_voters))) and old != set(map(str, peers)):
@@ -223,12 +223,12 @@ def command(
         click.echo(f"start it: {_start_command(id, data_dir, machines)}")
 
 
-def _check_backups(only: Collection[str], backups: Sequence[Backup], is_replayed: bool) -> None:
+def _check_backups(only: Collection[str], backups: Sequence[Backup]) -> None:
     """Refuse backups that lack a configured group, and warn if they are not at one consistent cut."""
     from raftplug.client.backup import missing_cut
 
     _require_configured_groups(only, backups)
-    if len(backups) > 1 and not is_replayed and (no_cut := missing_cut(backups)):
+    if len(backups) > 1 and (no_cut := missing_cut(backups)):
         output.note(f"warning: the backup has no consistent cut, so messages between its groups may be lost: {no_cut}")
 
 
