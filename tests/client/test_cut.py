@@ -251,7 +251,7 @@ def test_concurrent_backups_are_each_consistent(site):
         with Client(site.url, "a") as client:
             client.info()
             routes = [cut.Route(id, client._admin()) for id in IDS]
-            with cut.ConsistentCut(dict.fromkeys("ab", routes), None, site.clock, lambda *_: None) as other:
+            with cut.ConsistentCut(dict.fromkeys("ab", routes), None, site.clock, lambda *_: None, "") as other:
                 results.append(other.take(30))
 
     results = []

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
 
 _QUIET_S: Final = 3.0  # Wait this long for a leader before saying so; longer than an ordinary election.
 _WITHOUT_LEADER: Final = "see `raftplug status`, or use --stale to back up from a node that is still running"
+_LEAVE_OUT: Final = "to leave the group out, name the others with --group"
 _FILE_ATTEMPTS: Final = 3
 # How long a download waits for a node that has been replaced as the leader.  A stream cannot start over.
 _FILE_PATIENCE_S: Final = 3.0
@@ -95,7 +96,7 @@ class Copying:
         with ExitStack() as stack:
             routes = self._routes(stack)
             clock = self._cluster.clock()
-            cut = stack.enter_context(ConsistentCut(routes, self._id, clock, self._await_leader))
+            cut = stack.enter_context(ConsistentCut(routes, self._id, clock, self._await_leader, _LEAVE_OUT))
             with _needing_the_right():
                 snapshots = cut.take(timeout)
             archive._note_cut(cut.id)
@@ -152,8 +153,7 @@ class Copying:
             except (InvalidArgument, Unavailable) as error:
                 if len(self._groups) == 1:
                     raise
-                hint = "to leave the group out, name the others with --group"
-                raise type(error)(f"group {group}: {error}; {hint}") from None
+                raise type(error)(f"group {group}: {error}; {_LEAVE_OUT}") from None
 
 
 @contextmanager

@@ -68,6 +68,7 @@ class ConsistentCut:
         source: the id of the node that makes all snapshots; if None, each group's leader does.
         clock: the clients' clock.
         await_leader: waits for a group that has no leader, given the time that is left in seconds.
+        remedy: ends the error for a group that a node has refused to back up.
 
     Attributes:
         id: identifies the attempt that has succeeded.
@@ -79,12 +80,14 @@ class ConsistentCut:
         source: Id | None,
         clock: Clock,
         await_leader: Callable[[str, float], object],
+        remedy: str,
     ) -> None:
         self.id = b""
         self._nodes = nodes
         self._source = source
         self._clock = clock
         self._await_leader = await_leader
+        self._remedy = remedy
         self._leaders: dict[str, Route] = {}
         self._sources: dict[str, Route] = {}
         self._pause_ms = _FIRST_PAUSE_MS
@@ -147,7 +150,7 @@ class ConsistentCut:
             if (row := survey.rows.get(route, {}).get(group)) is None:
                 raise _Spoiled(f"group {group}: {route.node} did not answer")
             if row.refusal:
-                raise _refusal(group, row.refusal)
+                raise _refusal(group, row.refusal, self._remedy)
             if row.obstacle:
                 raise _Spoiled(f"group {group}: {route.node} is not ready, because {row.obstacle}")
         self._leaders, self._sources = survey.leaders, sources
@@ -240,7 +243,7 @@ class ConsistentCut:
             waiting = {group: route for group, route in self._sources.items() if group not in done}
             for group, row in self._ask(Step.TAKE, waiting).items():
                 if isinstance(row, str):
-                    raise _refusal(group, row)
+                    raise _refusal(group, row, self._remedy)
                 if is_done(taking := Taking(*row)):
                     done[group] = taking
             if len(done) == len(self._sources) or 0 < until <= self._clock.monotonic():
@@ -313,9 +316,8 @@ def _by_node(nodes: Mapping[str, Route]) -> dict[Route, list[str]]:
     return groups_at
 
 
-def _refusal(group: str, text: str) -> RaftplugError:
+def _refusal(group: str, text: str, remedy: str) -> RaftplugError:
     """Return the error for a group that a node has refused to back up."""
-    hint = "to leave the group out, name the others with --group"
     if text.startswith(NO_ROOM):
-        return Unavailable(f"group {group}: {text}; free space there, or choose another node; {hint}")
-    return InvalidArgument(f"group {group}: {text}; {hint}")
+        return Unavailable(f"group {group}: {text}; free space there, or choose another node; {remedy}")
+    return InvalidArgument(f"group {group}: {text}; {remedy}")
