@@ -26,7 +26,7 @@ from typing import Any
 import pytest
 import redis
 
-from raftplug import bench, codec
+from raftplug import Settings, bench, codec
 from raftplug.bench import plot, servers
 from raftplug.bench.floor import DISKS, Floor, _read
 from raftplug.bench.member import Counter, _Member, transition_of
@@ -398,6 +398,27 @@ def test_bench_member_reports_the_rejection_reason_of_the_current_run(tmp_path, 
         member = _Member({"id": "n1", "peers": ["n1"], "url": "memory://refusals", "data_dir": tmp_path}, stack)
         member.loop(1, payload_bytes=8)
         assert "16 bytes" in member.window(1, 0.05, payload_bytes=16)["reason"]
+
+
+def test_bench_member_obeys_settings_in_the_environment_except_the_archive(tmp_path, monkeypatch):
+    monkeypatch.setenv("RAFTPLUG_STRICT_OUTCOMES", "false")
+    monkeypatch.setenv("RAFTPLUG_ARCHIVE_DIR", str(tmp_path / "archive"))
+    monkeypatch.setenv("RAFTPLUG_CONFIG", str(tmp_path / "missing.toml"))
+    monkeypatch.setattr(logging.getLogger("raftplug"), "handlers", [])
+    with ExitStack() as stack:
+        member = _Member({"id": "n1", "peers": ["n1"], "url": "memory://settings", "data_dir": tmp_path}, stack)
+        assert member._node.settings == Settings(strict_outcomes=0)
+
+
+@pytest.mark.slow
+def test_bench_names_the_settings_that_it_takes_from_the_environment(server):
+    words = ("bench", "--quick", "--seconds", "0.02", "--only", "transports", "--url", server.url)
+    done = succeeded(raftplug(*words, RAFTPLUG_STRICT_OUTCOMES="false"))
+    assert "settings: strict_outcomes 0" in done.stdout
+
+
+def test_bench_rejects_an_invalid_setting_before_it_measures():
+    refused(invoke("bench", RAFTPLUG_STRICT_OUTCOMES="maybe"), 2, "strict_outcomes from RAFTPLUG_STRICT_OUTCOMES")
 
 
 @pytest.mark.parametrize("size", [3, 16, 256, 258, 65536, 100_000])

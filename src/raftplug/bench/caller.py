@@ -12,6 +12,7 @@ from time import perf_counter
 from typing import Any
 
 from raftplug.bench.member import Proposer, serve
+from raftplug.bench.settings import bench_settings
 from raftplug.client.client import Client
 from raftplug.errors import TransitionFailed
 
@@ -23,7 +24,8 @@ class _Caller(Proposer):
         directory = Path(options["data_dir"])
         directory.mkdir()
         super().__init__(directory, stack)
-        client = Client(options["redis"], options["group"], prefix=options["prefix"], key=options.get("key"))
+        key, settings = options.get("key"), bench_settings()
+        client = Client(options["redis"], options["group"], prefix=options["prefix"], key=key, settings=settings)
         self._client = stack.enter_context(client)
 
     def until_accepted(self, tries: int, payload_bytes: int, start: int) -> dict[str, Any]:

@@ -19,6 +19,7 @@ from raftplug.bench.floor import DISKS, Floor
 from raftplug.bench.member import transition_of
 from raftplug.bench.members import Members
 from raftplug.bench.record import Report, present_cores
+from raftplug.bench.settings import bench_settings
 from raftplug.bench.workload import GROUP
 from raftplug.client.client import Client
 from raftplug.transport.embedded_server import EmbeddedServer
@@ -98,7 +99,7 @@ def _round(url: str, directory: Path, core: str, runs: Runs, quick: bool, second
     """Measure one new cluster: first pairs of floor and closed-loop runs, then the window sizes in rotation."""
     loop_s, window_s = (0.25, 0.5) if quick else (0.7, 2.0)
     with Members(url, directory, core) as members, ExitStack() as stack:
-        client = stack.enter_context(Client(redis=url, group=GROUP, prefix=members.prefix))
+        client = stack.enter_context(Client(redis=url, group=GROUP, prefix=members.prefix, settings=bench_settings()))
         floors = {disk: stack.enter_context(Floor(url, directory / disk, disk, _ENTRY)) for disk in DISKS}
         _loops(members, floors, client, runs, 9, seconds or loop_s)
         for _ in range(3):

@@ -123,6 +123,9 @@ def command(
     comparison of the cores and `transports` instead of all levels; --quick does not skip `transports` then. With
     several, `transports` always runs, and the comparison runs only with --machine or --only comparison.
 
+    The nodes take their settings from the environment, such as RAFTPLUG_STRICT_OUTCOMES, and the report names them.
+    They write no archive, and read no configuration file.
+
     \b
     Example:
       raftplug bench
@@ -133,6 +136,7 @@ def command(
     options.export(FILE_VARIABLE, "")  # It belongs to a deployment, and may hold a client key.
     from raftplug.bench import comparison, core, e2e, parts, plot, servers, transports
     from raftplug.bench.record import Report
+    from raftplug.bench.settings import changed_settings
 
     if plot_file is not None and plot_file.suffix != ".svg":
         raise click.UsageError(f"--plot writes SVG: name the file {plot_file.stem}.svg")
@@ -161,6 +165,8 @@ def command(
         "transports": transports,
     }
     report, workload = Report(), None
+    if settings := changed_settings():
+        report.machine["settings"] = settings
     if urls:
         versions = [servers.examine(url) for url in urls]
         report.machine["urls"] = [servers.name_of(url) for url in urls]
