@@ -5,7 +5,9 @@ import random
 import pytest
 
 import raftplug
+from raftplug.errors import InvalidArgument
 from support.pages import PLUGIN_GUIDE
+from support.ports import REFUSED_URL
 from support.servers import Sum
 
 
@@ -42,3 +44,18 @@ def test_fakeredis_example_in_the_plugin_guide_passes(raftplug_cluster, raftplug
     page = {}
     exec(PLUGIN_GUIDE.split("## A cluster on fakeredis")[1].split("```")[1].removeprefix("python"), page)  # noqa: S102
     page["test_a_key_survives_the_redis"](raftplug_cluster, raftplug_redis)
+
+
+@pytest.mark.parametrize(
+    "variables",
+    [{"PREFIX": "staging"}, {"KEY_FILE": "/run/secrets/missing.key"}, {"KEY_FILE": "a.key", "CLUSTER_KEY": "ab" * 16}],
+)
+@pytest.mark.slow
+def test_raftplug_cluster_ignores_a_deployments_prefix_and_key_file(raftplug_cluster, monkeypatch, variables):
+    for name, value in variables.items():
+        monkeypatch.setenv(f"RAFTPLUG_{name}", value)
+    cluster = raftplug_cluster(Sum)
+    with raftplug.Client(f"{cluster.url}/0") as client:  # Celery and SQLAlchemy rebuild the URL.
+        assert client.propose(1, timeout=60) == 1
+    with pytest.raises(InvalidArgument):
+        raftplug.Client(REFUSED_URL)

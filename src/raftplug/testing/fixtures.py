@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 
+from raftplug._util.scratch_servers import scratch_server
 from raftplug.testing.nodes import ThreeNodes
 from raftplug.transport.embedded_server import EmbeddedServer
 
@@ -21,7 +22,7 @@ __all__ = ["raftplug_cluster", "raftplug_redis"]
 @pytest.fixture
 def raftplug_redis() -> Iterator[EmbeddedServer]:
     """An empty fakeredis in a separate process.  It has `url`, `kill()`, `start()`, `pause()` and `resume()`."""
-    with EmbeddedServer("fakeredis") as server:
+    with EmbeddedServer("fakeredis") as server, scratch_server(server.url):
         yield server
 
 
