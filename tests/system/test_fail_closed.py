@@ -9,18 +9,16 @@ import urllib.request
 import pytest
 from raftplug_kv import KV
 
-from raftplug import Client, Node, hookimpl
+from raftplug import Client, Node, Settings
 from raftplug.errors import InvalidArgument, PermissionDenied
-from raftplug.kit.listener import Listener
 from raftplug.plugins import Plugins
 from support.deployment import Deployment
 from support.dev import dev
 from support.keys import CLUSTER_KEY, client_key
 from support.ports import REFUSED_URL, free_ports
-from support.processes import invoke, refused, succeeded
+from support.processes import invoke, raftplug, refused, succeeded
 from support.servers import Sum
 from support.servers import valkey_server as valkey_server
-from support.waiting import wait_until
 
 pytest.importorskip("cryptography")
 
@@ -65,20 +63,69 @@ def test_a_loopback_service_needs_authentication_or_insecure_if_the_cluster_has_
         Node("n1", url="memory://keyed", data_dir="n1", groups=groups, key=CLUSTER_KEY, serve=[url])
 
 
-def test_a_plugins_service_without_a_check_does_not_bypass_the_key():
+@pytest.fixture
+def own_service(monkeypatch):
+    """The function that serves own://, from a plugin that has neither a `Listener` nor a `check`."""
+
     async def serve(node, group, url):
-        await Listener(url).serve(lambda *_: asyncio.sleep(0))
+        await asyncio.Event().wait()
 
-    class Plugin:
-        @hookimpl
-        def raftplug_services(self):
-            return {"own": serve}
+    monkeypatch.setattr(Plugins, "service", lambda self, scheme: serve)
+    return serve
 
-    plugins = Plugins()
-    plugins.register(Plugin())
-    options = {"state_machine": Sum(), "key": CLUSTER_KEY, "plugins": plugins, "serve": ["own://127.0.0.1:0"]}
-    with Node("n1", peers=["n1"], bootstrap=True, url="memory://unchecked", data_dir="n1", **options) as node:
-        wait_until(lambda: "the cluster has a key" in str(node.status()["services"]), "the service is refused")
+
+def test_a_plugins_service_without_a_listener_does_not_bypass_the_key(own_service):
+    url = "own://127.0.0.1:1"
+    assert not errors(SERVE=url)
+    assert "the cluster has a key" in errors(SERVE=url, KEY_FILE="cluster.key")
+    assert "the cluster has a key" in errors(SERVE=f"{url}?tokens=&insecure=no", KEY_FILE="cluster.key")
+    assert "option insecure" in errors(SERVE=f"{url}?insecure=maybe", KEY_FILE="cluster.key")
+    assert not errors(SERVE=f"{url}?insecure=yes", KEY_FILE="cluster.key")
+    with pytest.raises(InvalidArgument, match="the cluster has a key"):
+        Node("n1", url="memory://own", data_dir="n1", state_machine=Sum(), key=CLUSTER_KEY, serve=[url])
+
+
+def test_a_service_that_controls_access_itself_needs_no_option_behind_a_key(own_service):
+    own_service.controls_access = True
+    assert not errors(SERVE="own://127.0.0.1:1", KEY_FILE="cluster.key")
+
+
+@pytest.mark.parametrize(
+    ("variables", "words"),
+    [
+        ({"KEY_FILE": "tokens"}, "not a valid key"),
+        ({"CLUSTER_KEY": "/etc/raftplug/cluster.key"}, "not a valid key"),
+        ({"SERVE": "http://127.0.0.1:1?tokens=cluster.key"}, "write the token, a space, and its right"),
+        ({"SERVE": "http://127.0.0.1:1/kv"}, "a path in a service URL"),
+        ({"ARCHIVE_RETENTION_MS": "21"}, "means milliseconds, not days"),
+        ({"ARCHIVE_RETENTION_MS": "6M"}, "means minutes, not months"),
+        ({"DATA_DIR": '"data"'}, "contains quotes"),
+        ({"ARCHIVE_DIR": '"archive"'}, "contains quotes"),
+        ({"REDIS": f"{REFUSED_URL}/db1"}, "the database must be a number"),
+    ],
+)
+def test_config_check_reports_what_a_node_refuses(variables, words):
+    assert words in errors(**variables)
+
+
+@pytest.mark.process
+def test_quotes_that_reach_archive_dir_through_a_reference_are_refused(tmp_path):
+    (tmp_path / "node.toml").write_text(CONFIG + 'archive_dir = "${RAFTPLUG_VOLUME}/archive"\n' + GROUPS)
+    assert not errors(VOLUME="volume")
+    assert "is not set" in errors()
+    assert re.search("archive_dir: .* contains quotes", errors(VOLUME='"volume"'))
+    refused(raftplug("node", "--config", "node.toml", RAFTPLUG_VOLUME='"volume"'), 2, "contains quotes")
+
+
+def test_config_check_says_that_it_cannot_tell_whose_cluster_a_new_unnamed_node_would_join():
+    def warns(**variables):
+        return "a cluster with other peers" in succeeded(invoke("config", "check", "node.toml", **variables)).stderr
+
+    assert warns(RAFTPLUG_AUTO_JOIN="true")
+    assert not warns()
+    assert not warns(RAFTPLUG_AUTO_JOIN="true", RAFTPLUG_CLUSTER="prod")
+    Node("n1", peers=["n1"], bootstrap=True, url="memory://used", data_dir="data", state_machine=Sum()).start().stop()
+    assert not warns(RAFTPLUG_AUTO_JOIN="true")
 
 
 def test_a_node_and_a_client_with_a_url_use_the_key_file_in_the_environment(valkey_server, tmp_path, monkeypatch):
@@ -132,6 +179,21 @@ def test_a_misspelled_variable_for_the_key_or_prefix_is_refused_everywhere(wrong
         Client(*arguments, key=CLUSTER_KEY, prefix="raftplug").close()
 
 
+@pytest.mark.parametrize(
+    ("variable", "flag", "value"),
+    [("KEY", "--key-file", "cluster.key"), ("KEYFILE", "--key-file", "cluster.key"), ("PREFX", "--prefix", "staging")],
+)
+@pytest.mark.parametrize(
+    ("run", "command"),
+    [(invoke, ["status"]), pytest.param(raftplug, ["node", "--config", "node.toml"], marks=pytest.mark.slow)],
+)
+def test_a_scripts_own_variable_is_no_misspelling_if_the_flag_is_given(run, command, variable, flag, value):
+    # Each command is stopped by a later refusal, so that it needs no server.
+    variables = {f"RAFTPLUG_{variable}": value, "RAFTPLUG_REDIS": f"{REFUSED_URL}/db1"}
+    refused(run(*command, **variables), 2, "unknown variable")
+    refused(run(*command, flag, value, **variables), 2, "the database must be a number")
+
+
 def test_a_variable_that_the_file_refers_to_is_not_taken_for_a_misspelling(tmp_path):
     (tmp_path / "node.toml").write_text(CONFIG + 'key_file = "${RAFTPLUG_KEYFILE}"\n' + GROUPS)
     assert not errors(KEYFILE="cluster.key")
@@ -145,6 +207,11 @@ def test_an_option_outside_its_table_is_refused(tmp_path, monkeypatch, line, lay
     monkeypatch.setenv("RAFTPLUG_CONFIG", "node.toml")
     with pytest.raises(InvalidArgument, match="move it"):
         Client()
+
+
+def test_settings_load_ignores_a_programs_own_keys_that_have_the_names_of_options(tmp_path):
+    (tmp_path / "app.toml").write_text('url = "https://shop"\nverbose = true\n[raftplug]\nheartbeat_ms = 70\n')
+    assert Settings.load("app.toml").heartbeat_ms == 70
 
 
 @pytest.mark.skipif(os.name != "posix", reason="needs file modes")

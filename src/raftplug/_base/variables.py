@@ -10,6 +10,7 @@ from raftplug._base.settings import OPTIONS, Refuse, throw
 from raftplug.errors import InvalidArgument
 
 KEY_OPTIONS: Final = ("key_file", "cluster_key")
+TRANSPORT_OPTIONS: Final = ("redis", "url", "redis_file")  # Mutually exclusive ways to name the transport.
 KNOWN: Final = (*OPTIONS, "config", "cluster_key", "archive_dir")
 _PREFIX: Final = "RAFTPLUG_"
 _NEAR: Final = 0.85  # A name at least this similar to a known name counts as a misspelling.

@@ -9,7 +9,7 @@ from functools import lru_cache
 from typing import Final, NamedTuple
 
 from raftplug._base.settings import CONFIG_VARIABLE, Settings
-from raftplug._base.variables import KEY_OPTIONS
+from raftplug._base.variables import KEY_OPTIONS, TRANSPORT_OPTIONS
 from raftplug.client.config import VARIABLES, Config
 from raftplug.errors import InvalidArgument
 from raftplug.wire.cluster_key import KeyInput, read_key_file
@@ -44,7 +44,7 @@ def complete(
     """
     config = Config(_file())
     is_omitted = {"group": group is DEFAULT_GROUP, "prefix": prefix is DEFAULT_PREFIX, "cluster": cluster is None}
-    config.refuse_misspelt(["config", "redis", "url", "redis_file", *(name for name in is_omitted if is_omitted[name])])
+    config.refuse_misspelt(["config", *TRANSPORT_OPTIONS, *(name for name in is_omitted if is_omitted[name])])
     if not config.has("redis"):
         raise InvalidArgument(
             "give either url=, such as redis://localhost:6379, or cluster=, an open transport; "

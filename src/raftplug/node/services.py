@@ -20,12 +20,11 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from raftplug import urls
+from raftplug import reading, urls
 from raftplug._base.ids import listed
 from raftplug._util import forks, threads
 from raftplug._util.foreign import described, trace_of
 from raftplug._util.reporters import Reporter, collecting
-from raftplug._util.service_access import behind_key
 from raftplug.errors import InvalidArgument
 from raftplug.node.machines import Machines
 from raftplug.plugins import Plugins, without_secrets
@@ -112,6 +111,25 @@ class _Service:
         return without_secrets(text.replace(self.url, self.shown), self._secret_url)
 
 
+def require_authentication(serve: object, url: str) -> None:
+    """Raise InvalidArgument if the service `serve` would let clients bypass the node's cluster key at this URL.
+
+    The rule is the node's, not the kit's `Listener`'s, so that it also covers a plugin that opens its own socket.
+    """
+    parts = urls.parse(url, what="serve= URL")
+    if getattr(serve, "controls_access", False) or parts.options.get("tokens") or parts.options.get("clients"):
+        return
+    try:
+        is_accepted = reading.boolean(parts.options.get("insecure") or "no")
+    except InvalidArgument as error:
+        raise InvalidArgument(f"service option insecure: {error}") from None
+    if not is_accepted:
+        raise InvalidArgument(
+            f"the cluster has a key, but any process on this host could use {parts.scheme}:// without one: give the "
+            "service tokens=FILE or clients=FILE, whichever it supports, or set insecure=yes"
+        )
+
+
 class Services:
     """Starts, restarts and stops one node's services, and reports their state.  Any thread may call it.
 
@@ -122,10 +140,11 @@ class Services:
         groups: the state machines that the node hosts.
         plugins: provides the services, by URL scheme.
         reporters: a set to which the services' listeners are added while they are listening.
-        has_key: whether the node has a cluster key.  A service's `Listener` must then authenticate local clients too.
+        has_key: whether the node has a cluster key.  Each service must then authenticate its clients.
 
     Raises:
-        InvalidArgument: a URL is invalid or repeated, no plugin serves it, or the node does not host its group.
+        InvalidArgument: a URL is invalid or repeated, no plugin serves it, the node does not host its group, or its
+            clients could bypass the cluster key.
     """
 
     def __init__(
@@ -135,7 +154,7 @@ class Services:
         groups: Machines,
         plugins: Plugins,
         reporters: set[Reporter],
-        has_key: bool,
+        has_key: bool = False,
     ) -> None:
         if isinstance(urls, str):
             raise InvalidArgument("serve= must be a list of URLs, not a str: put the URL in a list")
@@ -144,9 +163,9 @@ class Services:
         self._plugins = plugins
         self._reporters = reporters
         self._standby: Services | None = None
-        self._has_key = has_key
-        with behind_key(has_key):
-            self._services = [_Service(url, groups, plugins) for url in urls]
+        self._services = [_Service(url, groups, plugins) for url in urls]
+        for service in self._services if has_key else ():
+            require_authentication(service.serve, service.url)
         if len({service.url for service in self._services}) < len(self._services):
             raise InvalidArgument("serve= has a duplicate URL: list each service once")
         self._may_run = threading.Event()
@@ -193,9 +212,7 @@ class Services:
         standby_urls = [
             service.url for service in self._services if hasattr(service.serve, "standby") and not has_started
         ]
-        standby = Services(
-            self._node, standby_urls, self._groups, self._plugins, reporters=set(), has_key=self._has_key
-        )
+        standby = Services(self._node, standby_urls, self._groups, self._plugins, reporters=set())
         self._standby = standby
         for service in standby._services:
             service.serve = partial(service.serve.standby, reason=reason)
@@ -287,7 +304,7 @@ class Services:
     async def _serve(self) -> None:
         """Keep the services running until `stop`, then cancel every task of the loop."""
         this = asyncio.current_task()
-        with collecting(self._reporters), behind_key(self._has_key):
+        with collecting(self._reporters):
             for service in self._services:
                 service.task = asyncio.create_task(self._supervise(service))
         while not self._stopping:

@@ -15,7 +15,6 @@ from typing import Any, Final
 from raftplug import reading, urls
 from raftplug._util.expiry import certificates_in, expiries
 from raftplug._util.reporters import Certificate, reporting
-from raftplug._util.service_access import is_behind_key
 from raftplug.errors import InvalidArgument
 from raftplug.kit.listener.connections import BACKLOG, Connection, Listening
 from raftplug.kit.listener.credentials import ReloadableContext, Tokens, load_context, read_tokens, reporting_handshakes
@@ -55,8 +54,7 @@ class Listener:
         generation: incremented by each `reload`; use it to invalidate cached access decisions.
 
     Raises:
-        InvalidArgument: an option or file is invalid, other hosts could connect without authentication or TLS, or the
-            node has a cluster key and local processes could connect without authentication.
+        InvalidArgument: an option or file is invalid, or other hosts could connect without authentication or TLS.
     """
 
     def __init__(
@@ -111,11 +109,6 @@ class Listener:
             raise InvalidArgument(
                 f"{self.host} can be reached from other machines: give {' and '.join(missing)}, use 127.0.0.1, or set "
                 "insecure=yes"
-            )
-        if is_behind_key() and given.isdisjoint(("tokens", "clients", "insecure")):
-            raise InvalidArgument(
-                f"the cluster has a key, but any process on this host could use {scheme}:// without one: give the "
-                f"service {' and '.join(missing[:1] if has_tokens else missing)}, or set insecure=yes"
             )
 
     def reload(self) -> None:
