@@ -87,7 +87,8 @@ def test_snapshot_that_does_not_fit_is_retried_with_backoff_until_the_state_shri
         d.sleep(8)
         assert caplog.text.count("no room for a snapshot") == 4
         d.client().propose(["size", 1000])
-        d.until(lambda: d.nodes[leader].status("a")["metrics"]["snapshot_index"], 8)
+        shrunk_at = d.nodes[leader].status("a")["applied"]
+        d.until(lambda: d.nodes[leader].status("a")["metrics"]["snapshot_index"] >= shrunk_at, 8)
         assert "snapshot_no_room" not in d.codes(leader)
 
 
@@ -96,8 +97,10 @@ def test_a_backup_of_keyed_objects_that_does_not_fit_stops_no_replica(tmp_path):
     groups = {"a": lambda: raftplug.keyed(Page)}
     with SmallDisks(tmp_path) as disks, Deployment(tmp_path, groups, peers=["n1"]) as d:
         pages = raftplug.objects(Page, d.start("n1").client())
-        for number in range(40):
-            pages[str(number)].put(os.urandom(200_000))
+        # Writes alternate with their seals.  Only while space is short does the journal spread them over both lanes.
+        disks.leave("n1", 40 * MB)
+        for number in range(30):
+            pages[str(number)].put(os.urandom(270_000))
         disks.leave("n1", 3 * MB)
         for _ in range(2):
             with pytest.raises(Unavailable, match="no room"):

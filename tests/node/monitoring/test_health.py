@@ -92,9 +92,10 @@ def test_last_backup_time_survives_restarts_and_lost_volumes(tmp_path):
         assert all(cluster.codes(id) == {"backup_old"} for id in IDS)
         with Archive(io.BytesIO()) as archive:  # Not recorded, because writing the archive may still fail.
             cluster.client().backup(archive)
-        cluster.client().backup(io.BytesIO(), record=False)
+        cluster.client().backup(io.BytesIO())  # Nor is a stream.
+        cluster.client().backup(tmp_path / "drill", record=False)
         assert cluster.client().status()["backup_ms"] is None
-        cluster.client().backup(io.BytesIO())
+        cluster.client().backup(tmp_path / "backup")
         made = cluster.client().status()["backup_ms"]
         assert 0 <= cluster.clock.wall_ms() - made < 1000
         cluster.roll()
