@@ -138,6 +138,16 @@ def test_collection_that_takes_over_half_an_election_timeout_is_logged_with_advi
     assert advice in warnings.splitlines()[-1]
 
 
+@pytest.mark.process
+def test_collection_that_frees_no_object_does_not_advise_avoiding_cycles():
+    # The process seems to shrink, as it does when pages that were already free are released.
+    _, warnings = run(
+        "own = collector.Collector(lambda: footprint, 0, has_listeners=False); gc.collect()\n"
+        "own._collect_old(memory.Heap(memory.Heap.measure().blocks, 1 << 40), footprint); report()"
+    )
+    assert "freed 0 objects" in warnings and "cycles" not in warnings
+
+
 def test_growth_of_a_state_explains_no_more_than_the_same_share_of_the_heap():
     need = Need(Heap(1000, 100 * MIB), Footprint({"a": 99 * MIB, "b": 10_000 * MIB}))
     need.follow(Heap(9000, 900 * MIB), Footprint({"a": 109 * MIB, "b": 10_000 * MIB}))

@@ -163,7 +163,8 @@ class Collector:
         memory.release_free_pages()  # Otherwise the garbage would count as needed, and the limit would creep up.
         after = Heap.measure()
         self._need = Need(after, footprint or Footprint({}))
-        had_garbage = before.blocks > _MIDDLE_GROWTH * after.blocks or before.resident > _MIDDLE_GROWTH * after.resident
+        has_shrunk = before.blocks > _MIDDLE_GROWTH * after.blocks or before.resident > _MIDDLE_GROWTH * after.resident
+        had_garbage = has_shrunk and garbage > 0  # Releasing pages that were already free shrinks the process too.
         if had_garbage and after.blocks > _HARMLESS_BLOCKS:
             self._spare_bytes = 0  # The next growth is probably garbage too.
 
