@@ -43,14 +43,6 @@ def timed(self, step):
 """
 
 
-class Bare:
-    value = 0
-
-    @raftplug.replicated
-    def add(self):
-        self.value += 1
-
-
 @pytest.fixture
 def module(tmp_path, monkeypatch):
     (tmp_path / "notebook_counter.py").write_text(SOURCE)
@@ -81,7 +73,6 @@ def test_proxy_repr_names_the_class_and_group_without_a_running_node(module, tmp
         "<AsyncProxy of Counter in group 'default'>": raftplug.async_proxy(kind, node),
         "<Proxy of Counter['k'] in group 'g', idempotency key 'i'>": raftplug.idempotent(objects["k"], "i"),
         "<AsyncProxy of Counter['k'] in group 'default'>": raftplug.async_objects(kind, node)["k"],
-        "<Proxy of Bare>": raftplug.proxy(Bare, object()),
     }.items():
         assert repr(proxy) == text
         with pytest.raises(AttributeError, match=r"def get_value\(self\): return self.value"):

@@ -74,7 +74,7 @@ def test_replicated_method_named_migrate_can_be_called_like_any_other():
 def test_call_that_changes_the_object_of_another_state_machine_raises_read_only_state():
     other = box().machine.subject
     with pytest.raises(errors.ReadOnlyState):
-        box(put=lambda self: other.put(1)).call("", "put")
+        box(put=raftplug.unchecked(lambda self: other.put(1))).call("", "put")
 
 
 def test_call_wakes_waiting_readers_only_if_it_changes_the_state():

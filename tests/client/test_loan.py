@@ -18,7 +18,7 @@ from support.waiting import wait_until
 pytestmark = pytest.mark.skipif(not hasattr(select, "epoll"), reason="loans need epoll")
 
 
-class Counter:
+class Counter(raftplug.Replicated):
     total = 0
 
     @raftplug.replicated

@@ -13,7 +13,7 @@ from support.world import IDS, World
 URL = "memory://own-session"
 
 
-class Counter:
+class Counter(raftplug.Replicated):
     total = 0
 
     @raftplug.replicated

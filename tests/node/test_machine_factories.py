@@ -12,6 +12,7 @@ from raftplug.plugins import Plugins
 from raftplug.testing.kits import CheckFailed, machine, run
 from raftplug.transport.memory import open_memory
 from support import stored_sum
+from support.existing_groups import founded_earlier
 from support.stored_sum import Configured, LateIndex, StoredSum
 from support.waiting import wait_until
 
@@ -84,7 +85,8 @@ def test_node_does_not_call_a_state_machines_close_method_that_is_not_meant_for_
             closed.append(self)
 
     plugins = plugins_with(state_machines={"auction": Auction})
-    with node(tmp_path, groups={"a": "auction", "b": Auction(), "c": lambda group: Door()}, plugins=plugins) as one:
+    groups = {"a": "auction", "b": Auction(), "c": lambda group: Door()}
+    with founded_earlier(), node(tmp_path, groups=groups, plugins=plugins) as one:
         assert one.propose(1).result(30) == ["art", {}]
     assert not closed
 

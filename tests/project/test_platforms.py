@@ -112,7 +112,7 @@ def test_select_fallback_reports_the_same_events_as_poll(monkeypatch):
 
 @pytest.mark.skipif(sys.version_info < (3, 14), reason="annotations are evaluated at once before Python 3.14")
 def test_annotations_may_use_names_that_are_undefined_at_run_time():
-    class Stock:
+    class Stock(raftplug.Replicated):
         def __init__(self, directory: Unknown):  # noqa: F821
             pass
 
@@ -123,7 +123,6 @@ def test_annotations_may_use_names_that_are_undefined_at_run_time():
     def _steps(self, count: Unknown) -> Unknown[int]:  # noqa: F821
         yield
 
-    client = SimpleNamespace(propose=lambda request, _: Stock(None).apply_transition(request))
-    assert raftplug.proxy(Stock, client).add(count=3) == 3
+    assert Stock(None).add(count=3) == 3
     assert machine_factory.asked(Stock) == ("directory",)
     assert "count" in facade.sync(_steps).__annotations__

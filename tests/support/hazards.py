@@ -127,11 +127,10 @@ class Shop(raftplug.Replicated):
     @raftplug.replicated
     def change(self, order: Order = None, seen=[]):
 """
-ALL = range(11, 100)
 
-# Keyed by a part of the advice, and by the minor versions of Python on which release 0.3.0 refused them.
+# Keyed by a part of the advice.
 HAZARDS = {
-    ("logged.now", ALL): [
+    "logged.now": [
         "time.time()",
         "clock.time_ns()",
         "now()",
@@ -166,8 +165,6 @@ HAZARDS = {
         "collections.defaultdict(time.time)",
         "timed()",
         "time.localtime()",
-    ],
-    ("logged.now", ()): [
         "getattr(dt, 'now')()",
         "getattr(self, '_stamp')()",
         "__import__('time').time()",
@@ -176,15 +173,15 @@ HAZARDS = {
         "self.order = BOOT",
         "dispatch(1)",
     ],
-    ("logged.uuid4", ALL): [
+    "logged.uuid4": [
         "uuid.uuid4().hex",
         "uuid.uuid1()",
         "Order()",
         "from uuid import uuid4\nuuid4()",
         "{uuid.uuid4() for each in self.items}",
+        "email.utils.make_msgid()",
     ],
-    ("logged.uuid4", ()): ["email.utils.make_msgid()"],
-    ("logged.random", ALL): [
+    "logged.random": [
         "random.random()",
         "choice([1])",
         "random.shuffle(self.items)",
@@ -195,9 +192,9 @@ HAZARDS = {
         "GENERATOR.random()",
         "make = random.Random; make().random()",
         "random.sample(self.items, k=0)",
+        "random.Random(None).random()",
     ],
-    ("logged.random", ()): ["random.Random(None).random()"],
-    ("as an argument", ALL): [
+    "as an argument": [
         "open('a').read()",
         "pathlib.Path('a').read_text()",
         "os.environ['A']",
@@ -213,10 +210,8 @@ HAZARDS = {
         "os.listdir()",
         "import platform\nplatform.node()",
         "import tempfile\ntempfile.gettempdir()",
-    ],
-    ("as an argument", (12, 13, 14, 15)): ["os.path.islink('a')"],
-    ("as an argument", (13, 14, 15)): ["os.path.lexists('a')"],
-    ("as an argument", ()): [
+        "os.path.islink('a')",
+        "os.path.lexists('a')",
         "import os.path\nos.getpid()",
         "os.path.abspath('a')",
         "os.path.expanduser('~')",
@@ -227,14 +222,14 @@ HAZARDS = {
         "sys.getsizeof(self.items)",
         "locale.getlocale()",
     ],
-    ("bypasses the tracking", ALL): [
+    "bypasses the tracking": [
         "heapq.heappush(self.items, 1)",
         "list.append(self.items, 1)",
         "dict.__setitem__(vars(self), 'a', 1)",
         "object.__setattr__(self, 'a', 1)",
         "heapq.heapify(self.items)",
     ],
-    ("keep the value in an attribute", ALL): [
+    "keep the value in an attribute": [
         "global total\ntotal += 1",
         "SEEN.append(1)",
         "RATES['USD'] = 2",
@@ -260,16 +255,12 @@ HAZARDS = {
         "CONFIG.limit += 1",
         "Shop.LIMITS.update(b=1)",
         "for each in TEMPLATE['tags']:\n    SEEN.append(each)",
-    ],
-    ("keep the value in an attribute", (11, 12)): [
         "rates = RATES\nrates['a'] = order",
         "rates = RATES\nrates[order] = order",
         "self.order = (order, seen.append(1))",
         "[seen.append(each) for each in self.items]",
         "for each in self.items: seen.append(each)",
         "config = CONFIG\nconfig.limit = order",
-    ],
-    ("keep the value in an attribute", ()): [
         "rates, other = RATES, 1\nrates.clear()",
         "seen += [1]",
         "(SEEN\n    .append(1))",
@@ -283,7 +274,7 @@ HAZARDS = {
         "USER.get(None)",
         "square.calls = 1",
     ],
-    ("differs between processes", ALL): [
+    "differs between processes": [
         "hash('a')",
         "id(order)",
         "self.items = list(set(self.items))",
@@ -326,8 +317,6 @@ HAZARDS = {
         "logged.random().choice(list(ROLES))",
         "sorted(self.items, key=id)",
         "sorted(self.items, key=hash)",
-    ],
-    ("differs between processes", (11, 12, 13, 14)): [
         "{each: 0 for each in ROLES}",
         "[each for each in set(self.items).difference(RATES)]",
         "[each for each in ROLES]",
@@ -338,8 +327,6 @@ HAZARDS = {
         "dict((each, 0) for each in ROLES)",
         "[each for each in {'a', 'b', 'c'}]",
         "names = set(self.items)\n[[b for b in names] for a in seen]",
-    ],
-    ("differs between processes", (11,)): [
         "list({each for each in self.items})",
         "for each in {each for each in self.items}:\n    pass",
         "names = {each for each in self.items if each}\nself.items = list(names)",
@@ -352,9 +339,7 @@ HAZARDS = {
         "names = {each for each in self.items}\nself.order = order, [each for each in names if each != order]",
         "with LOCK:\n    self.order = {each: 0 for each in {name for name in self.items}}",
         "sorted([[b for b in ROLES] for a in self.items])",
-    ],
-    ("differs between processes", (15,)): ["def each():\n    yield from ROLES\nlist(each())"],
-    ("differs between processes", ()): [
+        "def each():\n    yield from ROLES\nlist(each())",
         "names = set()\nnames |= ROLES\nlist(names)",
         "list(order or ROLES or [])",
         "list(order or self.items or set(self.items) or self.items or [])",
@@ -394,18 +379,23 @@ HAZARDS = {
         "list(GRANTS['admin'])",
         "object.__repr__(self)",
     ],
-    ("name a time zone", ALL): [
+    "name a time zone": [
         "dt.fromtimestamp(1)",
         "logged.now().astimezone()",
         "datetime.date.fromtimestamp(1)",
         "(logged.now()\n    .astimezone())",
         "at = logged.now()\nself.order = (order, at.astimezone())",
+        "dt.fromtimestamp(timestamp=1)",
+        "dt.fromtimestamp(1, tz=None)",
+        "logged.now().astimezone(None)",
     ],
-    ("name a time zone", (11, 12)): ["dt.fromtimestamp(timestamp=1)"],
-    ("name a time zone", ()): ["dt.fromtimestamp(1, tz=None)", "logged.now().astimezone(None)"],
-    ("localcontext", ALL): ["decimal.getcontext().prec = 3"],
-    ("one call at a time", ALL): ["threading.current_thread()"],
-    ("one call at a time", ()): ["threading.get_ident()"],
+    "localcontext": [
+        "decimal.getcontext().prec = 3",
+    ],
+    "one call at a time": [
+        "threading.current_thread()",
+        "threading.get_ident()",
+    ],
 }
 HARMLESS = [
     "LOG.info('changed')",

@@ -35,12 +35,14 @@ VALUES = [
 MAPPING = [
     *("@[KEY] = VALUE", "del @[KEY]", "r = @.pop(KEY)", "r = @.pop(KEY, 5)", "r = @.popitem()", "@.clear()"),
     *("r = @.setdefault(KEY, VALUE)", "@.update({KEY: VALUE}, z=1)", "@ |= {KEY: VALUE}", "r = @.get(KEY)"),
+    *("@.update((each, len(@)) for each in [KEY, KEY, KEY])", "@ |= ([each, each in @] for each in [KEY, KEY])"),
     *("@[KEY] = @.pop(KEY)", "r = list(@)", "s.value = @.copy()", "s.value = @ | {KEY: 1}", "s.value = copy.copy(@)"),
 ]
 SEQUENCE = [
     *("@.append(VALUE)", "@.extend([VALUE, VALUE])", "@.insert(INDEX, VALUE)", "@[INDEX] = VALUE", "del @[INDEX]"),
     *("r = @.pop()", "@.remove(KEY)", "@.reverse()", "@.clear()", "@ += [VALUE]", "@ *= 2", "r = @[INDEX]"),
     *("s.value = @.copy()", "r = len(@)", "@[INDEX].append(VALUE)", "@.extend(@)"),
+    *("@.extend(each for each in [KEY, KEY, KEY] if each not in @)", "@ += map(lambda _: len(@), 'ab')"),
 ]
 RECORD = ["@.parts = [VALUE]", "@.parts.append(VALUE)", "@.parts += [VALUE]", "s.value = copy.copy(@)", "r = @.parts"]
 STATEMENTS = [
@@ -58,6 +60,13 @@ STATEMENTS = [
     *("s.tags.add(KEY)", "s.tags.discard(KEY)", "s.tags.remove(KEY)", "s.tags |= {KEY}", "s.tags -= {KEY}"),
     *("s.tags &= {KEY, 1, 'a'}", "s.tags ^= {KEY, 1}", "s.tags.update([KEY], 'xy')", "s.tags.clear()", "s.tags |= [1]"),
     *("s.value = s.tags | {KEY}", "r = KEY in s.tags", "s.value = s.tags.copy()", "r = s.tags <= {1, 'a', 2}"),
+    *("s.tags.update(len(s.tags) for _ in 'ab')", "s.counts.update(s.counts[KEY] for _ in 'ab')"),
+    *(
+        "s.tags.difference_update(each for each in [KEY, 1, 'a'] if len(s.tags) > 1)",
+        "s.tags.add(Team(frozenset('xyz')))",
+    ),
+    *("s.hooked = VALUE", "s.doubled = INDEX", "del s.hooked", "s.table[Team(frozenset('xyz'))] = VALUE"),
+    *("vars(s.model)['count'] = INDEX", "s.model.__dict__.update(count=INDEX, parts=[VALUE])"),
     *("heaps.heappush(s.heap, INDEX)", "r = heaps.heappop(s.heap)", "bisect.insort(s.sorted, INDEX)"),
     *("s.model.count = INDEX", "s.model.count = 'x'", "s.model.other = VALUE", "s.model._note = 'a'"),
     *(
@@ -70,6 +79,41 @@ STATEMENTS = [
     *("s.value = VALUE", "s.other = VALUE", "del s.other", "local = []", "local.append(VALUE)", "local = s.items"),
     *("s.value = copy.deepcopy(s.table)", "r = json.dumps(s.sorted)", "r = isinstance(s.table, dict)"),
 ]
+
+
+@dataclasses.dataclass(frozen=True)
+class Team:
+    members: frozenset
+
+    def __repr__(self):
+        return f"Team({sorted(self.members)})"
+
+
+NAMES["Team"] = Team
+
+
+class Doubled:
+    """A descriptor that validates, and stores under another name."""
+
+    def __get__(self, instance, owner=None):
+        return self if instance is None else instance.twice
+
+    def __set__(self, instance, value):
+        if value < 0:
+            raise ArithmeticError
+        instance.twice = 2 * value
+
+
+class Hooks:
+    """Assigns in the ways that bypass `Replicated.__setattr__`."""
+
+    doubled = Doubled()
+
+    def __setattr__(self, name, value):
+        if name == "hooked":
+            object.__setattr__(self, name, [value])
+        else:
+            super().__setattr__(name, value)
 
 
 def initialize(s):
@@ -87,7 +131,7 @@ def execute(s, code):
 
 
 class Tracked(raftplug.Replicated):
-    types = raftplug.Types(*CLASSES)
+    types = raftplug.Types(*CLASSES, Team)
     __init__ = initialize
 
     @raftplug.replicated
@@ -96,9 +140,17 @@ class Tracked(raftplug.Replicated):
         return execute(self, code)
 
 
+class TrackedWithHooks(Hooks, Tracked):
+    pass
+
+
 class Untracked:
     __init__ = initialize
     run = execute
+
+
+class UntrackedWithHooks(Hooks, Untracked):
+    pass
 
 
 def state(subject):

@@ -63,6 +63,9 @@ class Adapter:
     def attach(self) -> None:
         """Called when a replica starts using this adapter, and so takes control of the subject."""
 
+    def check_new_group(self) -> None:
+        """Raise InvalidArgument if the subject may run only in an existing group, until it is corrected."""
+
     def view(self) -> Any:
         """Return the object to pass to a read function, as in `Node.read`."""
         return self.subject

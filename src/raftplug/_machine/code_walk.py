@@ -34,6 +34,8 @@ from raftplug._util.sources import Namespace, Source, Syntax, along, loaded, nes
 
 PROXIED: Final = "_raftplug_proxied"
 """Marks a method that has a decorator which release 0.4.0 drops, so that the same source behaves differently there."""
+REPLACED: Final = "_raftplug_replaced"
+"""A class attribute with the members that raftplug has wrapped, as they were before.  An inherited member is None."""
 
 _SCALARS: Final = (type(None), bool, float, complex, str, bytes, range, slice)
 _BOOKKEEPING_PREFIXES: Final = ("_raftplug_", "_abc_", "__annotate", "_replicated_methods", "_value2member")
@@ -358,9 +360,10 @@ class CodeWalk:
 
 def members_of(kind: type) -> dict[str, Any]:
     """Return the members defined in a class's body, without the bookkeeping attributes of Python and raftplug."""
+    members = {**vars(kind), **vars(kind).get(REPLACED, {})}
     return {
         name: member
-        for name, member in list(vars(kind).items())
+        for name, member in members.items()
         if not name.startswith(_BOOKKEEPING_PREFIXES) and (not name.startswith("__") or any(_functions_in(member)))
     }
 

@@ -2,7 +2,8 @@
 
 In the current release, the inner object is a record in the outer state.  But entries before protocol 4 must keep their
 outcomes, so until then the inner objects of a single (not keyed) instance stay apart, and no snapshot can hold them.
-When the rules change, they are converted to records.  Inner objects that cannot be converted stay apart forever.
+When the rules change, they are converted to records.  Inner objects that cannot be converted stay apart forever, but
+no new group may run their class.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from raftplug._util.foreign import type_name
 from raftplug.classes.evolving import EvolvingState
 from raftplug.classes.rules import LOCAL, Rules
 from raftplug.classes.tracking.current import here
+from raftplug.classes.tracking.hooks import changes_init
 from raftplug.errors import InvalidArgument, InvalidTransition
 
 APART: Final = replace(LOCAL, nests=False, refuses_nested=False)
@@ -42,14 +44,15 @@ class Nesting:
 
     Attributes:
         state: the state that `new_state` returned.
+        refusal: why the inner objects cannot be made a part of the outer state; None if they can.
     """
 
-    # The object's `__dict__` if it has inner objects and is unchanged since `__init__`; otherwise None.
+    # The object's `__dict__` if it is unchanged since `__init__`; otherwise None.
     _initial_attributes: Any
     _initial_chain: int
 
     def __init__(self, new_state: Callable[[], EvolvingState]) -> None:
-        self._may_nest = True
+        self.refusal: str | None = None
         try:
             self.state = new_state()
             if self._has_apart():
@@ -69,15 +72,14 @@ class Nesting:
         state.follow(rules)
         if not self._is_initial():
             self._initial_attributes = None
-        if before.nests == rules.nests or not self._may_nest:
-            return
-        if self._initial_attributes is not None:
+        converts = before.nests != rules.nests and self.refusal is None and state.commit.has_nested
+        if self._initial_attributes is not None and (converts or changes_init(type(state.subject), before, rules)):
             # Nothing has changed, so `__init__` can simply run again.  This is the only way to turn records back into
             # separate objects.
             attributes, timers = state.initial()
             state.begin(attributes, state.version, timers)
             self._note_initial()
-        elif rules.nests and self._has_apart():
+        elif converts and rules.nests and self._has_apart():
             self._convert_to_records()
 
     def _convert_to_records(self) -> None:
@@ -92,7 +94,7 @@ class Nesting:
 
     def _note_initial(self) -> None:
         state = self.state
-        self._initial_attributes = vars(state.subject) if state.commit.has_nested else None
+        self._initial_attributes = vars(state.subject)
         self._initial_chain = state.chain
 
     def _is_initial(self) -> bool:
@@ -106,10 +108,6 @@ class Nesting:
 
     def _give_up(self, reason: object) -> None:
         """Keep the inner objects separate from the outer state forever, and warn the operator of the consequences."""
-        self._may_nest = False
-        logging.getLogger("raftplug").warning(
-            "%s holds Replicated objects that cannot be stored (%s): it gets no snapshots, so its log grows, and a "
-            "failed call keeps their changes",
-            type_name(self.state.subject),
-            reason,
-        )
+        self.refusal = f"{type_name(self.state.subject)} holds Replicated objects that cannot be stored ({reason})"
+        text = "%s: it gets no snapshots, so its log grows, and a failed call keeps their changes"
+        logging.getLogger("raftplug").warning(text, self.refusal)

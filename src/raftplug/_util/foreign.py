@@ -9,10 +9,13 @@ from __future__ import annotations
 
 import _signal  # type: ignore[import-not-found]  # `signal.getsignal` is slow.
 import logging
+import sys
 import threading
 import traceback
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from opcode import opmap
+from types import FunctionType
 from typing import Any, Final
 
 from raftplug._util.reprs import has_excessive_repr, has_excessive_str
@@ -22,6 +25,7 @@ MOST: Final = 1_000
 """The maximum number of characters of an exception's message that are stored, sent and logged."""
 SECRET: Final = "~secret"
 """A dict key in plain data that marks its value as secret, so that messages do not show it."""
+_TOO_LINKED: Final = "its text cannot be made: it would show too many linked objects"
 _NAME_CHARACTERS: Final = 100
 _SHORT_CHARACTERS: Final = 60
 _NOTES: Final = 10
@@ -113,11 +117,43 @@ def text_of(error: BaseException, most: int = MOST, *, passes: Callable[[BaseExc
 def message_of(error: BaseException, most: int = MOST, *, passes: Callable[[BaseException], bool] = _never) -> str:
     """Like `text_of`, but return a placeholder if the exception holds an object graph that is too large to format.
 
-    Use `text_of` for a text that becomes part of the replicated state, which must be the same in every release.
+    A class stores this text with failed timers and idempotency records.  No checksum or size depends on it.
     """
     if _holds(has_excessive_str, error):
-        return "its text cannot be made: it would show too many linked objects"
-    return text_of(error, most, passes=passes)
+        return _TOO_LINKED
+    if not _holds(_has_linked_objects, error):
+        return text_of(error, most, passes=passes)
+    # The exception has its own `__str__`.  Only running that shows whether it formats the objects, or just their ids.
+    with suppress(_TooManyCalls), _CallLimit():
+        return text_of(error, most, passes=lambda raised: type(raised) is _TooManyCalls or passes(raised))
+    return _TOO_LINKED
+
+
+def _has_linked_objects(error: BaseException) -> bool:
+    """Return whether an exception has a `__str__` of its own, and holds objects that are too linked to format."""
+    return type(type(error).__str__) is FunctionType and has_excessive_repr([error.args, vars(error)])
+
+
+class _TooManyCalls(BaseException):
+    """Not an Exception, so that the foreign code does not catch it."""
+
+
+class _CallLimit:
+    """A context manager that raises `_TooManyCalls` in this thread once it has made too many function calls."""
+
+    _calls_left = 100_000
+
+    def __enter__(self) -> None:
+        self._debugger = sys.gettrace()
+        sys.settrace(self._count)
+
+    def _count(self, *_: object) -> None:
+        self._calls_left -= 1
+        if self._calls_left < 0:
+            raise _TooManyCalls  # This also ends the tracing.
+
+    def __exit__(self, *_: object) -> None:
+        sys.settrace(self._debugger)
 
 
 def described(error: BaseException, *, keep_lists: bool = False) -> str:
@@ -165,7 +201,7 @@ def short_or_type(value: object) -> str:
 
 def can_trace(error: BaseException) -> bool:
     """Return whether `traceback` can format an exception and those chained to it in a reasonable time."""
-    return not any(_holds(has_excessive_str, each) for each in chain_of(error))
+    return not any(_holds(has_excessive_str, each) or _holds(_has_linked_objects, each) for each in chain_of(error))
 
 
 def chain_of(raised: BaseException, outside: BaseException | None = None) -> Iterator[BaseException]:

@@ -14,13 +14,15 @@ from inspect import getattr_static
 from types import ModuleType
 from typing import Final
 
-from raftplug._util.sources import Namespace, loaded
+from raftplug._util.distributions import Distribution
+from raftplug._util.sources import Namespace, loaded, source_of
 
 OWN_PACKAGES: Final = "own_packages"
 """The name of the class attribute that lists additional packages as the class's own code."""
 OWN_CODE_RULE: Final = (
-    "Own code means the top-level packages of the class and its bases, plus those listed in its own_packages. "
-    "It is checked for all known kinds of nondeterminism; other packages, only for clocks and randomness."
+    "Own code means the top-level packages of the class and its bases, those listed in its own_packages, and every "
+    "module that no other distribution has installed. It is checked for all known kinds of nondeterminism; other "
+    "packages, only for clocks and randomness."
 )
 
 _PLUGINS: Final = ("grpc", "http", "kv", "primitives", "queue", "sqlite", "tcp")
@@ -55,6 +57,22 @@ def own_packages(machine: type) -> frozenset[str]:
     for base in machine.__mro__:
         names.update(_named_packages(base))
     return frozenset(name for name in names if not is_given({**loaded(name), "__name__": name}) or _is_plugin(name))
+
+
+def is_in_house(module: Namespace, machine: type) -> bool:
+    """Return whether a module is application code that no distribution has installed, except that of the class.
+
+    The answer depends on how the code is installed, so it must not decide what a class can store.
+    """
+    # A frozen program has neither source files nor the metadata that would identify its libraries.
+    if not is_application(module) or not os.path.isfile(str(module.get("__file__"))):
+        return False
+    return _installer(module) in (None, _installer(loaded(machine.__module__)))
+
+
+def _installer(module: Namespace) -> Distribution | None:
+    source = source_of(module)
+    return None if source is None else source.installed
 
 
 def _is_plugin(package: str) -> bool:

@@ -10,10 +10,10 @@ from __future__ import annotations
 import inspect
 import logging
 from abc import ABCMeta
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from copy import deepcopy
 from functools import cache, wraps
-from typing import Any, ClassVar, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, TypeVar
 
 from raftplug._machine.adapters import HOOK
 from raftplug._old_data.nested import APART
@@ -23,10 +23,9 @@ from raftplug.classes.ambient import isolated_read, note_import
 from raftplug.classes.calls import MARK
 from raftplug.classes.decorators import as_method, refuse_cache
 from raftplug.classes.machine import ReplicatedMachine
-from raftplug.classes.pitfalls import assignments
 from raftplug.classes.scan import safety
 from raftplug.classes.scan.scan import UNCHECKED
-from raftplug.classes.tracking import nested
+from raftplug.classes.tracking import hooks, nested
 from raftplug.classes.tracking.commit import MACHINE_TAG
 from raftplug.classes.tracking.current import Tracked, here, may_change
 from raftplug.errors import InvalidArgument, InvalidTransition, ReadOnlyState
@@ -56,10 +55,10 @@ class _Meta(ABCMeta):
         if not any(isinstance(base, _Meta) for base in bases):
             return  # This is `Replicated` itself.
         if members.get("__slots__"):
-            # With attrs, `slots=False` alone would lose assignments as soon as a field has a validator or a converter.
-            advice = f"; define it with slots=False, {assignments.ATTRS_ADVICE}" if "__attrs_attrs__" in members else ""
+            advice = "; define it with slots=False" if "__attrs_attrs__" in members else ""
             raise InvalidArgument(f"{name} must not have __slots__: raftplug tracks its attributes in __dict__{advice}")
         type.__setattr__(cls, HOOK, _adapter)
+        type.__setattr__(cls, hooks.INTERCEPTED, frozenset())
         definition.reserve(cls)
         note_import(cls)
         _guard_writes(cls, name)
@@ -221,6 +220,8 @@ class Replicated(Tracked, metaclass=_Meta):
 
     __slots__ = ("__dict__", "__weakref__", "_raftplug_machine")
     _tag_ = MACHINE_TAG
+    if TYPE_CHECKING:
+        _raftplug_intercepted: ClassVar[Container[str]]  # See `hooks.INTERCEPTED`.
 
     version: ClassVar[int] = 1
     """The class version.  Increase it to convert the stored state with `migrate`; behavior changes do not need that."""
@@ -232,17 +233,20 @@ class Replicated(Tracked, metaclass=_Meta):
 
         `object.__setattr__` would write to that dict without recording the change.
         """
-        if name in self.__dict__:
-            self.__dict__[name] = value
-        elif hasattr(type(getattr(type(self), name, None)), "__set__"):  # A property, or another descriptor.
+        attributes = self.__dict__
+        if name in self._raftplug_intercepted and hooks.are_run_for(name):
+            hooks.run(self, super().__setattr__, name, value)
+        elif name in attributes:
+            attributes[name] = value
+        elif hasattr(type(getattr(type(self), name, None)), "__set__"):  # A read-only property, or an old log entry.
             object.__setattr__(self, name, value)
-            if name in self.__dict__:
-                assignments.warn_of_shadowed_descriptor(self.__class__, name)
         elif not scratch.is_unneeded_lock(name):
-            self.__dict__[name] = value
+            attributes[name] = value
 
     def __delattr__(self, name: str) -> None:
-        if name in self.__dict__:
+        if name in self._raftplug_intercepted and hooks.are_run_for(name):
+            hooks.run(self, super().__delattr__, name)
+        elif name in self.__dict__:
             del self.__dict__[name]
         else:
             object.__delattr__(self, name)

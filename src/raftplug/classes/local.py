@@ -15,11 +15,14 @@ from raftplug._machine.apply_context import ApplyContext, Tick
 from raftplug.classes.ambient import fresh
 from raftplug.classes.calls import TYPED
 from raftplug.classes.machine import ReplicatedMachine
+from raftplug.classes.tracking.current import here
 
 
 def call(machine: ReplicatedMachine, name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     """Execute a call as a replica would, except that exceptions propagate unchanged."""
-    encode = machine.types.encode
+    if here.state is None:  # Otherwise a logged call is calling a nested object, and must keep its outcome.
+        machine.require_storable()
+    encode = (machine.types if here.state else machine.types._checking_zones()).encode
     request = {TYPED: [name, encode(list(args)), {keyword: encode(value) for keyword, value in kwargs.items()}]}
 
     def execute() -> Any:

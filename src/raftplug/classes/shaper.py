@@ -31,6 +31,7 @@ from zlib import crc32
 from raftplug.classes.evolution import history, schemas, stopped_timers, timer_edits, timer_matching, undeclared
 from raftplug.classes.evolution.additions import Additions, early_fields
 from raftplug.classes.evolution.aside import Aside, FieldsByClass
+from raftplug.classes.evolution.completeness import require_complete
 from raftplug.classes.evolution.fills import Fills, Use
 from raftplug.classes.evolution.guard import EditGuard
 from raftplug.classes.evolution.own_code import NestedDefaults, OwnCode
@@ -131,8 +132,8 @@ class Shaper:
         if not is_ahead:  # The timers of a later version start at its upgrade.
             self._withdraw_timers(schema, old, new)
             new_timers = timer_edits.ids_to_start(self.code.kind, schema, old, state.timers, is_upgrade=False)
-            stopped_timers.warn_of_stopped(self.code.kind, self._types, schema, old, state.timers)
             self._start_timers(loader, schema, old, new_timers, time_us)
+            stopped_timers.warn_of_stopped(self.code.kind, self._types, schema, old, state.timers)
         self._record_held_timers(schema, old, is_newer=is_ahead)
 
         self._fit_to_code(loader)
@@ -182,10 +183,10 @@ class Shaper:
         if undeclared.HAS_COPIES in old:
             undeclared.drop_copied_extra_fields(state.subject, self._types)
         if additions.has_incomplete():
-            state.atomically(additions.complete_after_migrate)
+            state.atomically(additions.complete_after_migrate, not state.rules.requires_fields)
         state.interface = schemas.interface_at(old, schema, keeps_ahead=False)
-        stopped_timers.warn_of_stopped(self.code.kind, self._types, schema, old, state.timers)
         self._start_timers(loader, schema, old, new_timers, time_us)
+        stopped_timers.warn_of_stopped(self.code.kind, self._types, schema, old, state.timers)
         self._record_held_timers(schema, old, is_newer=True)
         if state.aside.names or state.interface["fields"] != old["fields"]:
             # Restore the field values that were hidden from `migrate`.  Frozen objects cannot be modified, so this
@@ -193,6 +194,8 @@ class Shaper:
             loader = state.loader(state.capture())
             self._read(loader, state.interface)
         self._fit_to_code(loader)
+        if state.rules.requires_fields and state.version == schema.version:
+            require_complete(state, self.code, old, schema)
         state.count(schema.checksum())
         # Some defaults came from this replica's code, not from the log, so check that all replicas got the same ones.
         if additions.has_incomplete():

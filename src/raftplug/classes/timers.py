@@ -7,7 +7,7 @@ snapshots and checksums cover timers just like attributes.  The table maps timer
     (logged time in µs, method's name, args, kwargs as pairs, wall clock in µs)   an *alarm*, set by `logged.call_at`
 
 An alarm is due when the wall clock reaches its time.  A timer of either kind that has raised stays in the table, with
-`_FAILED` as its logged time, until it is retried, discarded, or dropped to meet the size budget (timer_budget.py).
+`_FAILED` as its logged time, until it is retried or discarded.
 
 Two heaps find the next timer of each kind.  They are only an index, and are not rolled back.  Instead, a heap item is
 checked against the table when it reaches the top, and dropped if its timer is gone.
@@ -163,6 +163,18 @@ class Timers:
     def first_alarm(self) -> tuple[int, int] | None:
         """Return the wall-clock time and id of the next wall-clock timer (alarm), or None."""
         return self._first(self._alarms, _WALL) if self._alarms else None
+
+    @cython.ccall
+    def may_be_due(self, at: Any) -> cython.bint:
+        """A quick test for whether a timer is due at the log entry `at`.  A cancelled timer may still count."""
+        if self._heap and self._heap[0][0] <= at.time_us:
+            return True
+        return bool(self._alarms and self._alarms[0][0] <= at.wall_us)
+
+    @cython.ccall
+    def last_id(self) -> Any:
+        """Return the id of the latest timer that was set; 0 if there is none."""
+        return self.table.get(_LAST, 0)
 
     @cython.ccall
     def ready(self, time_us: int, wall_us: int) -> int | None:

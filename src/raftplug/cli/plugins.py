@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from raftplug._machine.adapters import subject_of
+from raftplug._machine.adapters import driven, is_adapter, subject_of
 from raftplug._util.faults import located
 from raftplug._util.libraries import OWN_CODE_RULE, own_packages
 from raftplug.cli import new_plugin, options, output
@@ -242,6 +242,8 @@ def _machine_checks(name: str, chosen: dict[str, str] | None, own_code: dict[str
     checks = machine.checks(name, options=chosen)
     with closing(Factory(name, chosen)) as factory:
         subject = None if factory.refusal() else subject_of(factory())
+        if is_adapter(adapter := driven(subject)):
+            adapter.check_new_group()
         if isinstance(subject, Replicated):
             own_code[name] = sorted(own_packages(type(subject)))
     return checks

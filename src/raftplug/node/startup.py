@@ -164,6 +164,7 @@ class Startup:
         with runtime.machines.opening(runtime.id):
             self._loop = self._make_loop(self._cluster)
             startup_checks.check_added(stored_groups, self._loop.registry.groups.is_listed)
+            startup_checks.check_machines(storage, self._loop.drivers.values())
             startup_checks.check_first(storage)
             if startup_checks.verdict == Restart(has_rivals=True):
                 self._wait_for_rivals_to_stop()

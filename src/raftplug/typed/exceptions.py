@@ -9,7 +9,9 @@ not run.
 
 from __future__ import annotations
 
+from collections import deque
 from contextlib import suppress
+from enum import Enum
 from functools import cache
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
@@ -71,6 +73,8 @@ def attach_fields(raised: BaseException, types: Types) -> None:
     encoded = {}
     bytes_left = _MAX_FIELD_BYTES
     for name, value in fields.items():
+        if _cannot_fit(value, types):
+            continue
         with suppress(InvalidTransition):
             plain = types.encode(value, _DEPTH)
             size = len(codec.encode(plain))
@@ -79,6 +83,29 @@ def attach_fields(raised: BaseException, types: Types) -> None:
                 bytes_left -= size
     if encoded:
         attributes[FIELDS] = encoded
+
+
+def _cannot_fit(value: Any, types: Types) -> bool:
+    """Return whether the encoded form of `value` would certainly exceed `_MAX_FIELD_BYTES`, without encoding it.
+
+    Encoding repeats an object once for each path that leads to it.  For a few dozen objects that list each other, it
+    would practically never end.
+    """
+    parts = [value]
+    text_bytes = 0
+    for part in parts:  # The list grows during the loop.  Each part takes at least one byte.
+        kind = part.__class__
+        if kind is str or kind is bytes:
+            text_bytes += len(part)
+        elif isinstance(part, dict):
+            parts += [*part, *part.values()]
+        elif isinstance(part, list | tuple | set | frozenset | deque):
+            parts += part
+        elif types.name_of(kind) and not issubclass(kind, Enum | BaseException):
+            parts += types.visible(shape_of(kind).read(part), kind).values()
+        if len(parts) + text_bytes > _MAX_FIELD_BYTES:
+            return True
+    return False
 
 
 def as_declared(error: BaseException, types: Types) -> BaseException:

@@ -13,11 +13,13 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import fields, is_dataclass
 from datetime import date
+from enum import Enum
+from functools import cache
 from operator import is_
 from typing import Any, Final
 from uuid import UUID
 
-from raftplug.typed.kinds import is_frozen_attrs, is_model
+from raftplug.typed.kinds import has_fields, is_frozen_attrs, is_model
 from raftplug.typed.shapes import shape_of
 from raftplug.typed.stored import DUMPS, standard
 
@@ -107,23 +109,47 @@ class SortedFrozenSet(frozenset[Any]):
 
 HOLDS_SETS: Final = frozenset({tuple, frozenset, SortedFrozenSet})
 """The classes of dict keys and set items that may be or contain a frozenset, and that `sorted_key` may convert."""
+_FLAT: Final = frozenset({*_SORTABLE, float, bool, type(None)})
 
 
-def sorted_key(key: Any, depth: int = 100) -> Any:
+def may_hold_sets(key: Any) -> bool:
+    """A quick test for whether `sorted_key` may have to convert a dict key or set item."""
+    kind: type = type(key)
+    if kind is tuple:
+        return not _FLAT.issuperset(map(type, key))
+    return kind in HOLDS_SETS or _is_frozen_class(kind)
+
+
+def sorted_key(key: Any, in_fields: bool = False, depth: int = 100) -> Any:
     """Return an equal dict key or set item in which each frozenset is replaced by a `SortedFrozenSet`.
 
     A replica that loads the key from a snapshot gets `SortedFrozenSet`s, so a replica that executed the call must have
     them too.  A key that needs no change is returned unchanged, as is anything nested deeper than `depth`.
+    With `in_fields`, the fields of frozen objects are converted too.
     """
-    kind = type(key)
+    kind: type = type(key)
+    if in_fields and depth and _is_frozen_class(kind):
+        stored = shape_of(kind).read(key)
+        if _FLAT.issuperset(map(type, stored.values())):
+            return key
+        changed = {name: sorted_key(value, in_fields, depth - 1) for name, value in stored.items()}
+        if all(map(is_, changed.values(), stored.values())):
+            return key
+        copy = shape_of(kind).build(changed)
+        return copy if copy == key else key  # A class with `eq=False` compares by identity.
     if kind not in HOLDS_SETS or not depth:
         return key
     items = key if kind is tuple else [*frozenset.__iter__(key)]
-    if not HOLDS_SETS.isdisjoint(map(type, items)):
-        converted = [sorted_key(item, depth - 1) for item in items]
+    if in_fields or not HOLDS_SETS.isdisjoint(map(type, items)):
+        converted = [sorted_key(item, in_fields, depth - 1) for item in items]
         if not all(map(is_, converted, items)):
             return tuple(converted) if kind is tuple else SortedFrozenSet(converted)
     return SortedFrozenSet(key) if kind is frozenset else key
+
+
+@cache
+def _is_frozen_class(kind: type) -> bool:
+    return has_fields(kind) and not issubclass(kind, Enum) and shape_of(kind).is_frozen and shape_of(kind).is_whole
 
 
 def _returning(kind: type, operation: Callable[..., Any]) -> Callable[..., Any]:

@@ -20,6 +20,7 @@ from raftplug.client import corrections
 from raftplug.errors import OutcomeUnknown
 from raftplug.testing import ThreeNodes
 from support import processes
+from support.existing_groups import founded_earlier
 from support.keys import CLUSTER_KEY
 from support.manual import section
 from support.ports import REFUSED_URL
@@ -175,7 +176,7 @@ def test_objects_timers_table_stays_narrow_with_a_long_key(capsys):
 
 @pytest.mark.slow
 def test_objects_set_and_timers_reject_a_class_that_is_not_a_replicated_subclass(monkeypatch):
-    with ThreeNodes(Bare) as three:
+    with founded_earlier(), ThreeNodes(Bare) as three:
         monkeypatch.setattr(options.Target, "connect", lambda target: Lent(three.client))
         refused(invoke("objects", "set", "--redis", REFUSED_URL, '{"cents": 5}', "--dry-run"), 2, "raftplug.Replicated")
         refused(invoke("objects", "timers", "--redis", REFUSED_URL), 2, "raftplug.Replicated")

@@ -226,12 +226,17 @@ def test_new_field_from_a_default_factory_is_rolled_back_when_a_call_fails(how, 
 
 
 @pytest.mark.slow
-def test_upgrade_fills_a_new_field_from_logged_uuid4_but_warns_about_uuid_uuid4(caplog):
-    fields = [(name, object, field(default_factory=each.uuid4)) for name, each in (("key", logged), ("own", uuid))]
-    kind = edition("", make_dataclass("Row", ["id", *fields]), number=2, migration="s.rows[0].key = 0")
-    one, other = (deployed(with_row(make_dataclass("Row", ["id"])), kind) for _ in range(2))
+def test_upgrade_fills_a_new_field_from_logged_uuid4_but_not_from_uuid_uuid4(caplog):
+    def upgraded(module):
+        row = make_dataclass("Row", ["id", ("key", object, field(default_factory=module.uuid4))])
+        kind = edition("", row, number=2, migration="s.rows[0].key = 0")
+        return deployed(with_row(make_dataclass("Row", ["id"])), kind)
+
+    one, other = upgraded(logged), upgraded(logged)
     assert one.rows[0].key == 0 and one.rows[1].key.version == 4 and snapshot_of(one) == snapshot_of(other)
-    assert "without the field Row.own" in caplog.text
+    with pytest.raises(MigrationFailed, match=r"lack Row\.key") if _logs_shapes[0] else nullcontext():
+        upgraded(uuid)
+    assert _logs_shapes[0] or "without the field Row.key" in caplog.text
 
 
 @pytest.mark.slow
@@ -622,7 +627,8 @@ def test_upgrade_calls_a_classmethod_default_factory_but_skips_one_that_takes_an
 
     fields = [(name, object, field(default_factory=each)) for name, each in (("a", Source.make), ("b", lambda data: 1))]
     new = edition("", make_dataclass("Row", ["id", *fields]), number=2, migration="")
-    assert [*vars(deployed(with_row(row_class("eq")), new).rows[0])] == ["id", "a"]
+    with pytest.raises(MigrationFailed, match=r"lack Row\.b:") if _logs_shapes[0] else nullcontext():
+        assert [*vars(deployed(with_row(row_class("eq")), new).rows[0])] == ["id", "a"]
 
 
 @pytest.mark.slow

@@ -1,7 +1,6 @@
 """Tests for the determinism scan, which reports code that could make replicas diverge and accepts harmless code."""
 
 import functools
-import re
 import sys
 import textwrap
 import types
@@ -28,21 +27,14 @@ def load(monkeypatch):
 
 
 @pytest.mark.slow_cases
-@pytest.mark.parametrize(("advice", "refused_on", "body"), [(*key, each) for key in HAZARDS for each in HAZARDS[key]])
-def test_nondeterministic_code_is_rejected_or_only_warns_if_earlier_releases_accepted_it(
-    load, caplog, advice, refused_on, body
-):
-    finding = rf"shop\.py:\d+: .*{advice}"
-    if sys.version_info.minor in refused_on:
-        with pytest.raises(errors.UnsafeCode, match=finding):
-            load(body)
-    else:
+@pytest.mark.parametrize(("advice", "body"), [(advice, body) for advice in HAZARDS for body in HAZARDS[advice]])
+def test_nondeterministic_code_is_rejected(load, advice, body):
+    with pytest.raises(errors.UnsafeCode, match=rf"shop\.py:\d+: .*{advice}"):
         load(body)
-        assert re.search(finding, caplog.text)
 
 
-@pytest.mark.filterwarnings("error")
-def test_class_with_a_scan_warning_runs_and_warns_only_once(load, caplog):
+def test_rejected_class_runs_and_warns_only_once_if_the_environment_accepts_it(load, caplog, monkeypatch):
+    monkeypatch.setenv("RAFTPLUG_ACCEPT_REFUSED_CODE", "1")
     shop = load("pass\nself.items = list(map(str, ROLES))")
     shop.change()
     type(shop)().change()
@@ -51,7 +43,7 @@ def test_class_with_a_scan_warning_runs_and_warns_only_once(load, caplog):
     assert f"shop.py:{HEAD.count(chr(10)) + 2}: iteration over a set" in record.message
 
 
-def test_unchecked_decorator_silences_a_determinism_warning(load, caplog):
+def test_unchecked_decorator_exempts_a_function(load, caplog):
     load("listed(ROLES)", HEAD.replace("def listed", "@raftplug.unchecked\ndef listed"))
     assert not caplog.records
 
@@ -67,10 +59,10 @@ def test_determinism_scan_falls_back_to_basic_checks_if_the_thorough_checks_cras
 @pytest.mark.parametrize(
     ("line", "body"), [("import time as late", "late.time()"), ("from timeit import default_timer as late", "late()")]
 )
-def test_scan_warns_about_a_clock_call_through_a_lazy_import(load, caplog, monkeypatch, line, body):
+def test_scan_rejects_a_clock_call_through_a_lazy_import(load, monkeypatch, line, body):
     monkeypatch.delitem(sys.modules, "timeit", raising=False)  # A name from a loaded module is bound immediately.
-    load(body, f"lazy {line}{HEAD}")
-    assert "logged.now" in caplog.text
+    with pytest.raises(errors.UnsafeCode, match=r"logged\.now"):
+        load(body, f"lazy {line}{HEAD}")
 
 
 def test_unsafe_code_error_names_the_line_of_the_nondeterministic_call(load):
@@ -208,7 +200,7 @@ def test_call_succeeds_after_code_outside_any_call_has_mutated_a_module_constant
 @pytest.mark.parametrize(("name", "use"), [("sched", "scheduler"), ("getpass", "getuser"), ("colorsys", None)])
 def test_scan_imports_a_stdlib_module_only_if_it_has_known_nondeterministic_functions(load, monkeypatch, name, use):
     monkeypatch.delitem(sys.modules, name, raising=False)
-    with pytest.raises(errors.UnsafeCode) if name == "getpass" else nullcontext():
+    with pytest.raises(errors.UnsafeCode) if use else nullcontext():
         load(f"import {name}; {name}.{use or 'ONE_THIRD'}")
     assert (name in sys.modules) == bool(use)
 
@@ -224,9 +216,10 @@ def test_scan_does_not_import_a_third_party_library_that_a_method_imports(load, 
     load("import faker")
 
 
-def test_scan_only_warns_about_a_clock_passed_as_a_functools_partial_keyword(load, caplog):
+def test_scan_rejects_a_clock_passed_as_a_functools_partial_keyword(load):
     head = "import functools, pathlib, time\nX, Y = pathlib.Path(), functools.partial(dict, a=time.time)" + HEAD
-    assert load("Y()", head) and "logged.now" in caplog.text
+    with pytest.raises(errors.UnsafeCode, match=r"logged\.now"):
+        load("Y()", head)
     with pytest.raises(errors.UnsafeCode):
         load("X", head)
 
@@ -242,10 +235,10 @@ def test_call_may_mutate_a_global_container_of_a_library(load):
 
 
 @pytest.mark.parametrize("most", [0, 1])
-def test_scan_follows_at_most_max_calls_function_calls(load, caplog, monkeypatch, most):
+def test_scan_follows_at_most_max_calls_function_calls(load, monkeypatch, most):
     monkeypatch.setattr("raftplug.classes.scan.scan._MAX_CALLS", most)
-    load("listed(ROLES)")
-    assert len(caplog.records) == most
+    with pytest.raises(errors.UnsafeCode) if most else nullcontext():
+        load("listed(ROLES)")
 
 
 def test_a_method_may_wrap_a_built_in_function(load, caplog):
@@ -262,15 +255,14 @@ def test_mutation_of_a_constant_is_detected_only_if_it_has_at_most_100_items(loa
 
 
 @pytest.mark.skipif(sys.version_info < (3, 15), reason="lazy imports are new in Python 3.15")
-def test_scan_follows_a_lazy_import_of_an_application_module_only_once_it_is_loaded(
-    load, caplog, monkeypatch, tmp_path
-):
+def test_scan_follows_a_lazy_import_of_an_application_module_only_once_it_is_loaded(load, monkeypatch, tmp_path):
     (tmp_path / "late_clock.py").write_text("from time import time")
     monkeypatch.syspath_prepend(tmp_path)
     load("late_clock.time()", f"lazy import late_clock{HEAD}")
     assert "late_clock" not in sys.modules
-    load("late_clock.time()", f"lazy import late_clock\n__import__('late_clock'){HEAD}")
-    assert sys.modules.pop("late_clock") and "logged.now" in caplog.text
+    with pytest.raises(errors.UnsafeCode, match=r"logged\.now"):
+        load("late_clock.time()", f"lazy import late_clock\n__import__('late_clock'){HEAD}")
+    assert sys.modules.pop("late_clock")
 
 
 def test_cached_property_error_names_the_line_of_the_decorator(load):
@@ -279,9 +271,9 @@ def test_cached_property_error_names_the_line_of_the_decorator(load):
         load("pass", head)
 
 
-def test_scan_warns_about_iterating_a_set_in_the_middle_of_an_or_expression(load, caplog):
+def test_scan_rejects_iterating_a_set_in_the_middle_of_an_or_expression(load, caplog):
     harmless = "sorted(b for a in self.items for b in ROLES)"
     shop = load(harmless)
     assert not caplog.records and shop.change() is None
-    load(f"{harmless}\nfor name in order or ROLES or []:\n    pass").change()
-    assert "iteration over a set" in caplog.text
+    with pytest.raises(errors.UnsafeCode, match="iteration over a set"):
+        load(f"{harmless}\nfor name in order or ROLES or []:\n    pass")

@@ -262,10 +262,10 @@ def test_change_checksum_distinguishes_writes_that_collide_under_the_older_check
     assert [driven(each).take_effects() for each in subjects] == [effects] * 3
 
 
-def test_a_mutable_object_in_the_class_body_gets_a_warning(caplog):
+def test_a_mutable_object_in_the_class_body_is_refused_unless_it_is_a_constant():
     row = make_dataclass("Row", [])
-    type("Shop", (raftplug.Replicated,), {"types": raftplug.Types(row), "totals": row(), "EMPTY": row()})()
-    assert "Shop.totals is not part of the state" in caplog.text and "EMPTY" not in caplog.text
+    with pytest.raises(errors.InvalidArgument, match=r"Shop\.totals is not part of the state"):
+        type("Shop", (raftplug.Replicated,), {"types": raftplug.Types(row), "EMPTY": row(), "totals": row()})()
 
 
 def test_concurrent_first_use_of_a_class_and_its_types_is_thread_safe():

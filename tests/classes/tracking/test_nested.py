@@ -7,8 +7,10 @@ import pytest
 
 import raftplug
 from raftplug import errors, logged, testing
+from raftplug.classes import local
 from raftplug.testing import VirtualCluster
 from support.carts import Driven
+from support.existing_groups import founded_earlier
 
 
 @dataclass
@@ -187,11 +189,12 @@ class Named(Given):
 
 
 @pytest.mark.parametrize("make", [lambda: Given(Tally()), Named])
-def test_class_with_unstorable_nested_objects_runs_and_warns_that_it_gets_no_snapshots(make, caplog):
-    subject = make()
+def test_existing_group_with_unstorable_nested_objects_runs_and_warns_that_it_gets_no_snapshots(make, caplog):
+    machine = make()._raftplug_machine
     for rules in ((False,), (True,)):
-        subject._raftplug_machine.effects_for(*rules)
-    assert ([subject.add(), subject.add()], caplog.text.count("it gets no snapshots")) == ([11, 12], 1)
+        machine.effects_for(*rules)
+    assert [local.apply(machine, ["add"]) for _ in range(2)] == [11, 12]
+    assert caplog.text.count("it gets no snapshots") == 1
 
 
 @pytest.mark.parametrize("frozen", [False, True])
@@ -219,7 +222,8 @@ def test_dataclass_that_subclasses_a_built_in_container_is_rejected_with_advice(
 
 
 @pytest.mark.slow
-def test_class_with_unstorable_nested_objects_survives_node_restarts():
+@founded_earlier()
+def test_existing_group_with_unstorable_nested_objects_survives_node_restarts():
     with VirtualCluster(Named) as cluster:
         named = raftplug.proxy(Named, cluster.client)
         assert named.add() == 11

@@ -31,7 +31,18 @@ from raftplug.classes import atomic
 from raftplug.classes.tracking import collector
 from support.cores import running
 from support.plain_classes import Color, Item, Model, Pair, Point, Right, Slotted, restored, snapshot_of
-from support.statements import NAMES, STATEMENTS, Tracked, Untracked, execute, outcome, state, statement
+from support.statements import (
+    NAMES,
+    STATEMENTS,
+    Tracked,
+    TrackedWithHooks,
+    Untracked,
+    UntrackedWithHooks,
+    execute,
+    outcome,
+    state,
+    statement,
+)
 
 
 @settings(max_examples=12)
@@ -49,17 +60,20 @@ def test_random_statements_on_replicated_state_match_plain_objects_for_more_seed
 
 
 def compare_random_statements(seed):
-    random, accepted = Random(seed), []
-    tracked, other, plain = Tracked(), Tracked(), Untracked()
+    """Compare a plain object with two replicas, one of which restarts from snapshots, and with a replay of the log."""
+    random, accepted, log = Random(seed), [], []
+    kind, plain_kind = (TrackedWithHooks, UntrackedWithHooks) if seed % 2 else (Tracked, Untracked)
+    tracked, other, plain = kind(), kind(), plain_kind()
     pending = []
     for _ in range(25):
         code = "\n".join(statement(random) for _ in range(random.randint(1, 4)))
         code += "\nraise ZeroDivisionError" * (random.random() < 0.3)
         expected = outcome(plain, code)
+        log.append((code, expected))
         if isinstance(expected, str):
             accepted.append(code)
         else:
-            plain = Untracked()
+            plain = plain_kind()
             for each in accepted:
                 plain.run(each)
         assert outcome(tracked, code) == outcome(other, code) == expected, code
@@ -67,10 +81,13 @@ def compare_random_statements(seed):
         assert list(tracked.tags) == list(other.tags)
         assert driven(tracked).digest() == driven(other).digest()
         if random.random() < 0.3:
-            other = restored(Tracked, snapshot_of(other))
+            other = restored(kind, snapshot_of(other))
             pending.append((driven(tracked).stream_snapshot(1, 1), snapshot_of(tracked)))
     for parts, expected in pending:  # Later calls have changed no snapshot.
         assert b"".join(parts) == expected
+    replay = kind()
+    assert [(code, outcome(replay, code)) for code, _ in log] == log
+    assert (state(replay), driven(replay).digest()) == (state(tracked), driven(tracked).digest())
 
 
 @pytest.mark.slow
@@ -207,6 +224,17 @@ def test_gc_freeze_is_undone_when_a_large_state_shrinks(monkeypatch):
     assert calls == ["freeze", "unfreeze"]
 
 
+def test_gc_freeze_is_undone_when_the_heap_doubles_although_no_state_grows(monkeypatch):
+    watcher, machine, measure = collector._Collector(), Tracked(), Mock(side_effect=[100, 150, 201, 110])
+    monkeypatch.setattr(collector, "_SLOW_S", -1)
+    monkeypatch.setattr(collector, "gc", Mock(callbacks=[]))
+    monkeypatch.setattr(collector, "sys", Mock(getallocatedblocks=measure))
+    watcher.note(machine, collector.LARGE, False)
+    for _ in range(4):
+        collector.gc.callbacks[0]("stop", {"generation": 2})
+    assert [call[0] for call in collector.gc.method_calls] == ["freeze", "freeze", "unfreeze", "freeze"]
+
+
 def test_garbage_collector_tuning_rarely_measures_the_heap_for_small_states(monkeypatch):
     watcher, large, small, measure = collector._Collector(), Tracked(), Tracked(), Mock(return_value=10**6)
     monkeypatch.setattr(collector, "_SLOW_S", -1)
@@ -218,7 +246,7 @@ def test_garbage_collector_tuning_rarely_measures_the_heap_for_small_states(monk
         callback(phase, {"generation": 2})
     for _ in range(300):
         watcher.note(small, collector.LARGE // 100, True)
-    assert measure.call_count == 3
+    assert measure.call_count == 4  # One of them is for the freeze.
 
 
 def test_tracked_records_work_with_repr_asdict_model_dump_and_deepcopy():

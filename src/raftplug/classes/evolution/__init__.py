@@ -48,6 +48,8 @@ fills.py           adds a schema's defaults to stored objects
 additions.py       adds the running code's defaults instead, during an upgrade or before the first schema
 aside.py           preserves the stored fields that the running code must not see
 provisional.py     prevents calls and reads from depending on provisional values
+completeness.py    fails a migration that leaves an object without a new field
 timer_matching.py  matches the timers that `__init__` sets across code changes
 timer_edits.py     starts, cancels and holds those timers
+periodic_timers.py starts a periodic timer that is not running; stopped_timers.py warns where that is in doubt
 """

@@ -109,11 +109,12 @@ class Additions:
         """Return whether a loaded object may still lack a default that can only be added after `migrate` has run."""
         return bool(self._incomplete or self._private_dicts)
 
-    def complete_after_migrate(self) -> None:
+    def complete_after_migrate(self, warns: bool = True) -> None:
         """Fill in the new fields and private attributes that the user's `migrate` method has left unset.
 
         A default such as `default_factory=logged.uuid4` works only inside a replicated call, so it cannot be computed
-        during the load.  This method runs in the last such call of an upgrade to a new class version.
+        during the load.  This method runs in the last such call of an upgrade to a new class version.  With `warns`,
+        it logs the fields that are still missing.
         """
         still_missing: set[str] = set()
         for record in self._incomplete:
@@ -124,7 +125,7 @@ class Additions:
             record._fill_(fields)
             still_missing.update(f"{layout.kind.__name__}.{name}" for name in self._missing(layout, fields))
         self._add_private(self._is_deterministic)
-        if still_missing:
+        if still_missing and warns:
             warn("migrate left stored objects without the field %s", ", ".join(sorted(still_missing)))
 
     def _missing(self, layout: Shape, fields: dict[str, Any]) -> list[str]:

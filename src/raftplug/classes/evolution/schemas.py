@@ -31,7 +31,7 @@ from typing import Any, Final, NamedTuple
 from zlib import crc32
 
 from raftplug import codec
-from raftplug.classes.evolution import history, timer_matching, undeclared
+from raftplug.classes.evolution import history, periodic_timers, timer_matching, undeclared
 from raftplug.typed.kinds import is_model
 from raftplug.typed.shapes import EXTRA, PRIVATE, UNSET, Shape, shape_of
 from raftplug.typed.types import Types
@@ -227,8 +227,9 @@ def interface_at(old: Interface, schema: ClassSchema, keeps_ahead: bool) -> Inte
         "calls": timer_matching.match(old, new, schema.timer_ids).stored_form(),
         "is_ahead": keeps_ahead and old.get("is_ahead"),
         undeclared.SUPERSEDED: undeclared.superseded(old, new),
-        undeclared.UNDECLARED: None,  # These two keys belong only in a schema, not in a state.
+        undeclared.UNDECLARED: None,  # These keys belong only in a schema, not in a state.
         undeclared.COMPUTED: None,
+        periodic_timers.PERIODIC: None,
     }
     record = history.continued(old, new, is_upgrade=not keeps_ahead)
     interface = new | {"timers": dict(sorted(timers.items()))} | record

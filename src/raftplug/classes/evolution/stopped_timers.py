@@ -1,8 +1,7 @@
-"""Warns about a periodic `__init__` timer that stays off after a rollback and a redeployment.
+"""Warns about a series of `__init__` timers that may stay off after a rollback and a redeployment.
 
-A state gets each `__init__` timer only once, and a periodic timer continues because its method sets the next one.  If
-older code runs that method, or cancels the timer, the series ends.  Starting the timer again when it returns to
-`__init__` would change the outcome of logged code changes, so the nodes only warn.
+periodic_timers.py starts a returning timer whose method sets that timer again.  It cannot tell whether a method that
+sets other timers is meant to run only once, and it starts nothing before protocol 9.  The nodes then warn instead.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Decides which of the timers set by `__init__` to start, cancel or hold in a running state after a code change.
 
 * A timer that was added to `__init__` is *started* once.  If it might be an old timer in a new form, it is not started
-  and the user is warned, because a second copy of a periodic timer would run forever.
+  and the user is warned, unless it is periodic and certainly not running (periodic_timers.py).
 * After a rollback, a timer from the newer `__init__` may call a method that no longer exists.  It is *withdrawn*
   (cancelled), since otherwise the older code would be rejected.  It starts again if the newer code is redeployed.
 * A timer whose method exists only in a later version is *held*: it stays in the state, and waits for that version.
@@ -15,7 +15,7 @@ from collections import Counter
 from collections.abc import Container, Iterable
 from typing import Any
 
-from raftplug.classes.evolution import timer_matching
+from raftplug.classes.evolution import periodic_timers, timer_matching
 from raftplug.classes.evolution.schemas import ClassSchema, Interface
 from raftplug.classes.evolution.timer_matching import method_of
 from raftplug.classes.timers import Timers
@@ -57,32 +57,35 @@ def ids_to_start(kind: type, schema: ClassSchema, old: Interface, timers: Timers
         old, timers: the state's previous class description, and its stored timers.
         is_upgrade: whether the code change raises the class version.
     """
+    periodic = periodic_timers.keys_to_start(old, schema.interface, schema.timer_ids, timers)
     # Newer states record each timer's arguments and delay.  Older ones have at most its key, such as "expire 2" for
     # the second timer of the method `expire`.
     if "calls" in old:
         matched = timer_matching.match(old, schema.interface, schema.timer_ids)
-        keys = _surely_new(kind, matched, timers)
+        keys = _surely_new(kind, matched, timers, periodic)
     else:
         keys = new_by_key(kind, list(schema.timer_ids), old.get("timers"), timers, is_upgrade)
+    keys += [key for key in periodic if key not in keys]
     late_ids = {key: late_id for key, (_, late_id) in schema.timer_ids.items()}
     return [late_ids[key] for key in keys]
 
 
-def _surely_new(kind: type, matched: timer_matching.TimerMatch, timers: Timers) -> list[str]:
+def _surely_new(kind: type, matched: timer_matching.TimerMatch, timers: Timers, periodic: list[str]) -> list[str]:
     """Return the keys, such as "expire 2", of the timers that a code change has definitely added to `__init__`.
 
     If the change also removes a timer, an added timer may be that one in a changed form.  It is then left out, with a
-    warning, because a second copy of a periodic timer would run forever.
+    warning, because a second copy of a periodic timer would run forever.  The timers in `periodic` start anyway, so
+    they need no warning.
     """
     gained = Counter(method_of(key) for key in matched.added)
     # If a method has both gained and lost a timer, it may be the same timer with different arguments.
-    for method in sorted(gained.keys() & matched.dropped):
+    for method in sorted((gained.keys() & matched.dropped) - {*map(method_of, periodic)}):
         warn("cannot tell which timer %s.%s of __init__ is new, if any: set it in migrate", kind.__name__, method)
     others = [key for key in matched.added if method_of(key) not in matched.dropped]
     # If a method has lost more timers than it has gained, it may have been renamed to the method of an added timer.
     may_be_renamed = bool(Counter(matched.dropped) - gained)
     if may_be_renamed:
-        _warn_of_doubt(kind, others, timers)
+        _warn_of_doubt(kind, [key for key in others if key not in periodic], timers)
         return []
     return others
 

@@ -90,7 +90,7 @@ def copy_extra_fields(subject: Any, types: Types, added: dict[str, set[str]]) ->
     for model in _models_with_extra(subject, types):
         for name in sorted(added.get(types.name_of(model.__class__) or "", ())):
             if name in model.__pydantic_extra__:
-                vars(model)[name] = model.__pydantic_extra__[name]
+                dict.__setitem__(vars(model), name, model.__pydantic_extra__[name])
                 has_copied = True
     return has_copied
 

@@ -1,35 +1,25 @@
-"""Rejects a class, or logs a warning, if its code has hazards: clocks, randomness and other nondeterminism.
-
-A *hazard* is code that would give replicas different results, such as reading a clock.  The *basic* scan applies the
-rules of release 0.3.0, and the *thorough* scan also applies all later rules.
-
-A node must always be able to run the class that wrote its data.  So although the reported findings come from the
-thorough scan, which gives the same results on every Python version, a class is rejected only if the basic scan also has
-findings, that is, if release 0.3.0 would have rejected the class on this Python version.  A clock deep inside another
-package causes only a warning, because it may be used just for logging or metrics.
-"""
+"""Rejects a class whose code has *hazards*: clocks, randomness and other things that would make replicas differ."""
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Iterable
-from contextlib import suppress
 from typing import Final
-from weakref import WeakKeyDictionary
 
 from raftplug._util.libraries import modules_in_own_packages
-from raftplug.classes.scan.generators import warn_of_generators
+from raftplug.classes.refusals import refuse
 from raftplug.classes.scan.hazards import IN_INIT
-from raftplug.classes.scan.model_dicts import untracked_writes
-from raftplug.classes.scan.scan import Finding, Scan
+from raftplug.classes.scan.scan import WHICH_USES, Finding, Scan
 from raftplug.errors import UnsafeCode
 from raftplug.typed.machine import DECLARED
 
 _MAX_FINDINGS: Final = 10
+_IN_LIBRARY: Final = (
+    "A library call is harmless if your arguments never lead to that use, as when dateutil.parser.parse gets a "
+    "complete date.  Then move the call into a function with @raftplug.unchecked."
+)
 
 _logger = logging.getLogger("raftplug")
-# Findings already logged.  A class is scanned when defined and again on first use, but each finding is logged once.
-_warned: WeakKeyDictionary[type, set[Finding]] = WeakKeyDictionary()
 
 
 def check(kind: type, names: Iterable[str]) -> None:
@@ -46,40 +36,20 @@ def check(kind: type, names: Iterable[str]) -> None:
     require_safe(kind, Scan(kind, names, declared.given() if declared else ()))
 
 
-def require_safe(kind: type, scan: Scan, declared: Iterable[type] = ()) -> None:
-    """Raise `UnsafeCode` if the class `kind` has hazards that are grounds for rejection, and warn about any others.
+def require_safe(kind: type, scan: Scan, declared: Iterable[type] = ()) -> Scan:
+    """Raise `UnsafeCode` if the class `kind` has hazards, and otherwise return the scan that has shown so.
 
-    `scan` is a finished scan in basic mode, which applies only the rules of release 0.3.0.  It is repeated here in
-    thorough mode, with all later rules and the additional classes `declared`.  The class is rejected only if both modes
-    find hazards, because a class that an earlier release accepted must still run.  Otherwise, each hazard is logged
-    once per class.
+    `scan` is a finished scan in basic mode.  It is repeated here in thorough mode, with the additional classes
+    `declared`.
     """
-    declared = list(declared)
-    distant: list[Finding] = []
-    thorough = scan
     try:
-        thorough = scan.thorough(declared, joins_all_branches=True)
-        findings = list(thorough.findings)
-        distant = [finding for finding in thorough.distant if finding not in findings]
-        # The third scan reproduces the thorough mode of release 0.5.0, which saw fewer branches.  If that finds
-        # nothing, then 0.5.0 accepted the class, so it must still be accepted.
-        is_refused = bool(findings and scan.findings and scan.thorough(declared).findings)
+        scan = scan.thorough(declared)
     # The thorough scan can fail, because it inspects more application objects, and may meet newer Python bytecode.
     except Exception as error:
         _logger.warning("%s was only partly checked for clocks, randomness and I/O: %r", kind.__name__, error)
-        findings = list(scan.findings)
-        is_refused = bool(findings)
-    if is_refused:
-        # A nested class raises this inside a state machine, which stores it.  So no finding's text may change.
-        raise UnsafeCode(f"{kind.__name__} would give replicas different states:{_listed(findings)}")
-    writes: list[Finding] = []
-    with suppress(Exception):  # This search only warns, so its failure must not affect the class either.
-        writes = untracked_writes(thorough, declared)
-    new = [finding for finding in (*findings, *writes, *distant) if finding not in _warned.get(kind, ())]
-    if new:
-        _warned.setdefault(kind, set()).update(new)
-        _logger.warning("%s can give replicas different states:%s", kind.__name__, _listed(new))
-    warn_of_generators(kind, thorough.functions)
+    if findings := list(scan.findings | scan.distant):
+        refuse(kind, UnsafeCode(f"{kind.__name__} would give replicas different states:{_listed(findings)}"))
+    return scan
 
 
 def _listed(findings: list[Finding]) -> str:
@@ -87,4 +57,6 @@ def _listed(findings: list[Finding]) -> str:
     lines = "".join(f"\n  {finding}" for finding in findings[:_MAX_FINDINGS])
     if any("raftplug.logged." in finding.advice for finding in findings):
         lines += f"\nThe machine's __init__ has no time and no randomness: {IN_INIT}."
+    if any(WHICH_USES in finding.what for finding in findings):
+        lines += f"\n{_IN_LIBRARY}"
     return f"{lines}\nMark a function with @raftplug.unchecked if this affects neither the state nor a result."

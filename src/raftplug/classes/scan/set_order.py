@@ -1,7 +1,7 @@
 """Finds the bytecode instructions (*steps*) that depend on a set's iteration order, which differs between processes.
 
 String hashes differ between processes, and so does the order of a set.  `list({"a", "b"})` would therefore give
-replicas different results.  (Sets in the replicated state are safe: they are tracked, and iterate in a defined order.)
+replicas different results.  (Sets that earlier calls have stored are safe, since they iterate in a defined order.)
 
 `SetOrder` makes one pass over the instructions.  It tracks which expressions are sets, and records a *use* wherever a
 set's order becomes observable: in a loop, in `list(…)`, in `str.join`, and so on.  A use is canceled if an enclosing

@@ -21,6 +21,8 @@ from heapq import nsmallest
 from typing import TYPE_CHECKING, Any, Final
 
 from raftplug._base.ids import Id
+from raftplug._machine.adapters import is_adapter
+from raftplug.errors import InvalidArgument
 from raftplug.node.registry import group_reports, list_writer
 from raftplug.node.registry.initial_members import encode_members
 from raftplug.node.registry.known_groups import UNLISTED, KnownGroups
@@ -78,6 +80,8 @@ class GroupList:
         # The groups that run here but have no log entry yet, so they are not reported as existing on this disk.
         self._empty: set[str] = set()
         self._memberless: set[str] = set()  # The groups whose replica knew no voters when it was last seen.
+        # Why this node may join a waiting group, but must not ask for it to be created.
+        self._refusals: dict[str, str | None] = {}
         self._awaiting_commit: set[str] = set()  # Holders whose newest configuration may be uncommitted.
         self._addresses: dict[str, list[str]] = {}  # The URLs that each node serves, by node id as a string.
         self._has_news = True  # Whether the next `tick` has anything to act on.
@@ -92,6 +96,7 @@ class GroupList:
         known = self._known
         self._empty = {group for group, driver in self._drivers.items() if not driver.raft.log.last_index}
         known.waiting = {group for group in self._empty if self._drivers[group].raft.joined}
+        self._refusals = {group: _refusal_as_new(self._drivers[group]) for group in known.waiting}
         is_new_directory = len(self._empty) == len(self._drivers) and not known.stored
         if is_new_directory:
             # Groups that are bootstrapped together with the cluster exist before their first entry.
@@ -146,7 +151,7 @@ class GroupList:
                 holders[group] = encode_members(members, {})
 
         return profile._replace(
-            waiting=frozenset(known.waiting),
+            waiting=frozenset(group for group in known.waiting if not self._refusals.get(group)),
             stored=frozenset(stored),
             committed=Description(groups=entries, decider=known.decider),
             newest=newest,
@@ -298,7 +303,20 @@ class GroupList:
 
     def obstacle(self, group: str) -> str | None:
         """Return why a group added to this node's configuration has not been created yet; None for other groups."""
-        return group_reports.why_waiting(self._known, group)
+        reason = group_reports.why_waiting(self._known, group)
+        if reason is None or self._known.entry(group).is_founded:
+            return reason
+        return self._refusals.get(group) or reason
+
+
+def _refusal_as_new(driver: Driver) -> str | None:
+    """Return why no new group may run the replica's state machine; None if one may."""
+    try:
+        if is_adapter(machine := driver.applier.machine):
+            machine.check_new_group()
+    except InvalidArgument as error:
+        return str(error)
+    return None
 
 
 def _has_committed_configuration(driver: Driver) -> bool:

@@ -1,13 +1,22 @@
-"""A generator that reads the stored container that it fills gets one warning with its line.  Others get none."""
+"""An iterator that reads the stored container that it fills sees the items added so far, as in plain Python."""
 
 import runpy
 from textwrap import indent
 
 import pytest
 
+from support.carts import Driven
+
 SOURCE = """\
 from collections import Counter, deque
 import raftplug
+
+class Unseen:
+    def __init__(self, new, seen):
+        self.new, self.seen = new, seen
+
+    def __iter__(self):
+        return (x for x in self.new if x not in self.seen)
 
 class Plain:
     def __init__(self):
@@ -27,7 +36,7 @@ class Stored(Plain, raftplug.Replicated):
     def add(self, new):
         return super().add(new)
 """
-DIFFERING = [
+READING = [
     "self.ids.extend(x for x in new if x not in self.ids)",
     "self.ids.extend(len(self.ids) for x in new)",
     "self.ids += (x for x in new if x not in self.ids)",
@@ -39,12 +48,16 @@ DIFFERING = [
     "self.seen.update(x for x in new if len(self.seen) < 1)",
     "self.seen.update(x for x in new if x - 1 not in self.seen)",
     "self.counts.update(x for x in new if self.counts[x] < 1)",
+    "self.ids.extend(filter(lambda x: x not in self.ids, new))",
+    "self.table.update((x, self.table.get(x, 0) + 5) for x in new)",
+    "self.seen.update(new)\nself.seen.difference_update(x for x in new if len(self.seen) > 1)",
+    "self.ids.extend(Unseen(new, self.ids))",
     "ids = self.ids\nids.extend(x for x in new if x not in ids)",
     "ids = self.ids\nids += (x for x in new if x not in self.ids)",
     "ids = self.lists.setdefault('k', [])\nids.extend(x for x in new if x not in ids)",
     "ids = self.lists['k']\nself.lists['k'].extend(x for x in new if x not in ids)",
 ]
-HARMLESS = [
+OTHERS = [
     "self.ids.extend(x for x in new)",
     "self.ids.extend([x for x in new if x not in self.ids])",
     "self.ids.extend(x for x in new if x not in self.queue)",
@@ -59,37 +72,26 @@ HARMLESS = [
 ]
 
 
-def source(body):
-    return SOURCE.replace("BODY", indent(body, " " * 8))
+def classes_with(body, directory):
+    (path := directory / "app.py").write_text(SOURCE.replace("BODY", indent(body, " " * 8)))
+    return runpy.run_path(str(path))
 
 
-def agrees_with_python(classes):
-    results = [classes[name]().add([7, 8, 7]) for name in ("Plain", "Stored", "Stored")]
-    return results[0] == results[1] == results[2]
+@pytest.mark.parametrize("body", [*READING, *OTHERS])
+def test_iterator_gives_the_same_result_as_in_plain_python(body, tmp_path):
+    classes = classes_with(body, tmp_path)
+    assert classes["Stored"]().add([7, 8, 7]) == classes["Plain"]().add([7, 8, 7])
 
 
-@pytest.mark.parametrize("body", DIFFERING)
-def test_generator_that_reads_its_container_gets_one_warning_with_its_line(body, tmp_path, caplog):
-    (path := tmp_path / "app.py").write_text(source(body))
-    assert not agrees_with_python(runpy.run_path(str(path)))  # Logged calls must replay as they ran.
-    (text,) = caplog.messages
-    assert text.startswith(f"{path}:{14 + len(body.splitlines())}: this generator reads ")
-    assert text.endswith("use a for loop")
+def test_entry_before_protocol_9_still_exhausts_the_iterator_first(tmp_path):
+    driven = Driven(classes_with(READING[0], tmp_path)["Stored"])
+    driven.machine.effects_for(True, 8)
+    assert driven.call("", "add", [7, 8, 7])[0] == [7, 8, 7]
 
 
-@pytest.mark.parametrize("body", HARMLESS)
-def test_generator_that_behaves_as_in_python_gets_no_warning(body, tmp_path, caplog):
-    (path := tmp_path / "app.py").write_text(source(body))
-    assert agrees_with_python(runpy.run_path(str(path)))
-    assert not caplog.messages
-
-
-@pytest.mark.parametrize("text", [None, "\n" * 13 + "def edited(:\n"])
-def test_class_whose_source_is_missing_or_edited_still_works(text, tmp_path, caplog):
-    path = tmp_path / "app.py"
-    if text:
-        path.write_text(text)
-    classes = {"__name__": "app"}
-    exec(compile(source(DIFFERING[0]), path, "exec"), classes)  # noqa: S102
-    assert classes["Stored"]().add([7, 7])[0] == [7, 7]
-    assert not caplog.messages
+@pytest.mark.parametrize("items", ["(2 * x for x in self.ids)", "map(abs, self.ids)", "iter(self.ids)"])
+def test_iterator_that_would_never_end_fails_its_call(items, tmp_path):
+    subject = classes_with(f"self.ids += new\nself.ids.extend({items})", tmp_path)["Stored"]()
+    with pytest.raises(RuntimeError, match="pass it a list instead"):
+        subject.add([1, 2])
+    assert subject.ids == []

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import dis
 from collections import defaultdict
-from collections.abc import Iterator
+from contextlib import suppress
 from functools import partial
 from itertools import repeat
 from random import Random
@@ -18,24 +18,23 @@ from typing import Any
 from raftplug._util.signatures import closure_of
 from raftplug._util.sources import MUTATORS
 from raftplug.classes.bare import CONTAINERS
-from raftplug.classes.pitfalls.report import warn_once
+from raftplug.classes.refusals import refuse
 from raftplug.classes.tracking.current import Tracked
+from raftplug.errors import UnsafeCode
 
 
-def warn_of_counters(kind: type, attributes: dict[str, Any]) -> None:
-    """Warn about each such defaultdict among the `attributes` that the class's `__init__` has created."""
-    for name, value in attributes.items():
-        if type(value) is defaultdict:
-            warn_once(kind, _warnings(kind, name, attributes))
-
-
-def _warnings(kind: type, name: str, attributes: dict[str, Any]) -> Iterator[str]:
-    table = attributes[name]
-    if _counts(table.default_factory, table, attributes):
-        yield (
-            f"{kind.__name__}: the factory of self.{name} counts outside the state, so it can repeat values, for "
-            f"example after a restart: count in an attribute, or use defaultdict(lambda: len(self.{name}))"
-        )
+def refuse_counters(kind: type, attributes: dict[str, Any]) -> None:
+    """Raise UnsafeCode if such a defaultdict is among the `attributes` that the class's `__init__` has created."""
+    for name, table in attributes.items():
+        counts = False
+        with suppress(Exception):  # Inspecting a factory may run the application's code.
+            counts = type(table) is defaultdict and _counts(table.default_factory, table, attributes)
+        if counts:
+            text = (
+                f"{kind.__name__}: the factory of self.{name} counts outside the state, so it would repeat values "
+                "after a restart: make the factory a method that increments an attribute"
+            )
+            refuse(kind, UnsafeCode(text))
 
 
 def _counts(factory: Any, table: Any, attributes: dict[str, Any], depth: int = 4) -> bool:

@@ -1,4 +1,4 @@
-"""A defaultdict whose factory counts outside the state gets one warning.  Other factories get none."""
+"""A defaultdict whose factory counts outside the state is refused.  Other factories survive a restart."""
 
 from collections import defaultdict
 from functools import partial
@@ -8,6 +8,7 @@ from random import Random
 import pytest
 
 import raftplug
+from raftplug.errors import UnsafeCode
 from support.plain_classes import restored, snapshot_of
 
 
@@ -84,7 +85,7 @@ HARMLESS = {
     "copy": lambda self: defaultdict({"a": 1}.copy),
     "constant in a closure": with_constant_in_closure,
     "method that changes nothing": lambda self: defaultdict(Ids().constant),
-    "length as advised": lambda self: defaultdict(lambda: len(self.numbers)),
+    "length of the stored dict": lambda self: defaultdict(lambda: len(self.numbers)),
     "attribute as advised": lambda self: defaultdict(self._next),
 }
 
@@ -120,16 +121,13 @@ def third_numbers(kind):
 
 
 @pytest.mark.parametrize("make", COUNTING.values(), ids=COUNTING)
-def test_factory_that_counts_outside_the_state_gets_one_warning(make, caplog):
-    kind = registry(make)
-    assert kind().number("a") == kind().number("a")
-    (text,) = caplog.messages
-    assert text.startswith("Registry: the factory of self.numbers counts outside the state")
-    assert text.endswith("use defaultdict(lambda: len(self.numbers))")
+def test_factory_that_counts_outside_the_state_is_refused(make):
+    with pytest.raises(UnsafeCode, match=r"factory of self\.numbers counts outside .* increments an attribute"):
+        registry(make)()
 
 
 @pytest.mark.parametrize("make", HARMLESS.values(), ids=HARMLESS)
-def test_factory_that_survives_a_restart_gets_no_warning(make, caplog):
+def test_factory_that_keeps_no_state_of_its_own_survives_a_restart(make, caplog):
     without_restart, after_restart = third_numbers(registry(make))
     assert without_restart == after_restart
     assert not caplog.messages

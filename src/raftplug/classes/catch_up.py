@@ -1,0 +1,59 @@
+"""`CatchUp`: runs the overdue timers of a call's objects, so that the call cannot overtake them.
+
+A tick runs only a limited number of timers.  So when many fall due together, as at the end of a month or after an
+outage, a call may be logged before the tick that would reach its object.  The call's entry then runs those timers.
+
+That work is limited too.  If timers remain, the call is refused, and its proxy sends it again.  The timers that did run
+keep their effects, as they do if the call fails.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from random import Random
+from typing import TYPE_CHECKING, Final
+
+from raftplug._machine.apply_context import ApplyContext
+from raftplug.classes.calls import TimersOverdue
+
+if TYPE_CHECKING:
+    from raftplug.classes.machine import ReplicatedMachine
+
+_TIMERS_AT_ONCE: Final = 1_000
+
+
+class CatchUp:
+    """Runs the due timers that must precede the call in the log entry `at`, for one object after another."""
+
+    def __init__(self, machine: ReplicatedMachine, at: ApplyContext) -> None:
+        self._state = machine.state
+        self._at = at
+        self._timers_left = _TIMERS_AT_ONCE
+        self._random: Random | None = None
+        self._is_behind = False
+
+    def run(self, run_timers: Callable[[ApplyContext, int, Random], int]) -> None:
+        """If the loaded object has due timers, call `run_timers(at, limit, random)`, which returns how many it ran."""
+        at = self._at
+        timers = self._state.timers
+        if timers.ready(at.time_us, at.wall_us) is None:
+            return
+        # The call uses the entry's own generator.  With that one, a timer would draw the same ids as the call.
+        self._random = self._random or Random(at.random().getrandbits(128))
+        last_id = timers.last_id()
+        self._timers_left -= run_timers(at, self._timers_left, self._random)
+        next_id = timers.ready(at.time_us, at.wall_us)
+        if next_id is None or self._state.is_deleted:
+            return
+        # A timer that keeps setting itself with `call_at(now())` is never done, since the time stands still within an
+        # entry.  But it was not due before this call.
+        was_set_for_now = next_id > last_id and timers.first_alarm() == (at.wall_us, next_id)
+        self._is_behind |= not was_set_for_now
+
+    def require_complete(self) -> None:
+        """Raise TimersOverdue if an object still has timers that must run before the call."""
+        if self._is_behind:
+            raise TimersOverdue(
+                f"more than {_TIMERS_AT_ONCE:,} timers are overdue, and must run before this call: it was not "
+                "executed, so send it again"
+            )
