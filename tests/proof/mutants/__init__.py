@@ -6,6 +6,7 @@ A bug is added as one `Mutant` at the end of its file; when a function moves, on
 from mutants import (
     agreement,
     checkpoints,
+    class_rules,
     clocks,
     code,
     compiled,
@@ -43,6 +44,7 @@ from mutants.mutant import Mutant
 AREAS: dict[str, tuple[Mutant, ...]] = {
     "agreement": agreement.MUTANTS,
     "checkpoints": checkpoints.MUTANTS,
+    "class_rules": class_rules.MUTANTS,
     "clocks": clocks.MUTANTS,
     "code": code.MUTANTS,
     "corrections": corrections.MUTANTS,
