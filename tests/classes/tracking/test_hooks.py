@@ -275,3 +275,26 @@ def test_write_to_a_models_dict_does_not_compare_the_key_of_an_earlier_change():
     directory = Directory()
     directory.register()
     assert directory.city() == "Kiel"
+
+
+class Doubling:
+    def __setattr__(self, name, value):
+        super().__setattr__(name, 2 * value)
+
+
+class Score(Replicated, Doubling):
+    def __init__(self):
+        self.points = 1
+
+    def total(self):
+        return self.points
+
+    @raftplug.replicated
+    def touch(self): ...
+
+
+def test_initial_state_of_a_log_before_protocol_9_still_skips_a_later_hook(directory):
+    driven = Driven(Score, directory, logs_schemas=False)
+    assert driven.read("a", "total") == 2
+    driven.machine.effects_for(True, 8)
+    assert driven.read("a", "total") == 1
