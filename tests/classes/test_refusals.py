@@ -251,6 +251,21 @@ def test_call_that_changes_a_dataclass_constant_fails_and_is_undone(which, is_in
     assert not hasattr(bank, "calls")
 
 
+RATES = {"basic": [1]}
+
+
+def test_class_with_a_dataclass_constant_still_cannot_change_a_container_constant():
+    class Broker(raftplug.Replicated):
+        @raftplug.replicated
+        def change(self):
+            for rates in RATES.values():
+                rates.append(DEFAULT.daily)
+
+    with pytest.raises(errors.ReadOnlyState, match="RATES"):
+        Broker().change()
+    assert RATES == {"basic": [1]}
+
+
 def test_entry_before_protocol_9_may_still_change_a_dataclass_constant(monkeypatch):
     monkeypatch.setattr(DEFAULT, "daily", 100)  # Restores it afterwards.
     bank = Driven(Bank)
