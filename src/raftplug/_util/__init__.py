@@ -7,7 +7,6 @@ libraries.py   decides whether a module is the application's code; distributions
 overhead.py    measures housekeeping time, so that it is not blamed on a state machine
 reporters.py   lets network listeners report problems in their node's status
 reprs.py       predicts whether formatting an object graph would take forever
-scratch_servers.py  recognizes the servers that this process has made for itself
 signatures.py  inspects the signatures of users' functions
 sources.py     finds a module's source file, and reads its syntax, imports and distribution
 stacks.py      reads the stack of another thread

@@ -12,9 +12,9 @@ from typing import Any
 
 import pytest
 
-from raftplug._util.scratch_servers import scratch_server
 from raftplug.testing.nodes import ThreeNodes
 from raftplug.transport.embedded_server import EmbeddedServer
+from raftplug.wire.scratch_servers import scratch_server
 
 __all__ = ["raftplug_cluster", "raftplug_redis"]
 

@@ -5,6 +5,7 @@ frames.py            encodes and decodes frames, with their signatures
 outbox.py            collects the items for the next frames
 key.py, signing.py   a key and its MAC; cluster_key.py reads and validates keys
 client_key.py        a key with limited rights, which grant.py describes
+scratch_servers.py   recognizes the servers that this process has made for itself, to which no key file applies
 record_signatures.py lets the holder of a client key verify the nodes' discovery records
 encryption.py        encrypts frames, if the key is an encrypting key
 key_report.py        reports whether traffic is encrypted, and the progress of a key rotation
