@@ -43,8 +43,8 @@ class Mirror(Generic[S]):
         source: reads the state.
         name: what is mirrored, for messages.
         max_age: the age in seconds beyond which look-ups raise Stale; at least 0.1, or None for no limit.
-        defaults: the state that look-ups see until the group first responds.  Call `load` before the first look-up,
-            even if you pass defaults.
+        defaults: the state that look-ups see until the group first responds, for up to `max_age`.  Call `load` before
+            the first look-up, even if you pass defaults.
     """
 
     def __init__(
@@ -56,6 +56,7 @@ class Mirror(Generic[S]):
         self._follower = Follower(client, source, f"the mirror of {name}", limit or math.inf)
         self._given_client = client
         self._defaults = defaults
+        self._created = self._follower.now()  # The defaults age from this time on, in a forked child too.
         self._has_named_cause = False
         if defaults is not None:
             self._follower.resumed = math.inf
@@ -159,7 +160,12 @@ class Mirror(Generic[S]):
         follower = self._follower
         follower.require_open()
         if self._defaults is not None and not self.load()._has_answer():
-            return self._defaults
+            if follower.now() - self._created < follower.max_age:
+                return self._defaults
+            raise Stale(
+                f"{follower.name} was not loaded within its max_age of {follower.max_age:g} s: {self._why()}; pass "
+                "max_age=None to serve the defaults without a limit"
+            )
         if self.age >= follower.max_age and (left := follower.resumed + _RESUME_S - follower.now()) > 0:
             with contextlib.suppress(Unavailable):
                 self.refresh(min(left, _RESUME_S))

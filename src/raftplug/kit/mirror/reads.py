@@ -124,8 +124,8 @@ def mirror(
         max_age: the age in seconds beyond which `value` raises Stale; at least 0.1, or None for no limit.
         max_bytes: the encoded size beyond which `value` raises TooLarge.
         timeout: seconds to wait for the first result; None means no limit.
-        default: the `value` until the first result arrives.  If given, the call waits for at most 2 seconds, and does
-            not raise during an outage.
+        default: the `value` until the first result arrives, for up to `max_age`.  If given, the call waits for at most
+            2 seconds, and does not raise during an outage.
     """
     source = _Read(method, args, max_bytes)
     defaults = None if default is _NO_DEFAULT else source.result(default)
