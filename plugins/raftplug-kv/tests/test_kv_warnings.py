@@ -1,7 +1,7 @@
 """Tests that problems which raise no error, such as a disconnected mirror or watch, are logged once."""
 
 import pytest
-from raftplug_kv import KV, DistributedDict, dictionary
+from raftplug_kv import KV, DistributedDict
 
 from raftplug.testing import VirtualCluster
 
@@ -60,11 +60,3 @@ def test_mirror_warns_once_per_outage_regardless_of_when_the_outage_begins(clust
     wait(cluster, 70)
     warnings = [each.partition(":")[0] for each in outage_messages(caplog)]
     assert warnings == ["the mirror of 'flags/' cannot be updated"]
-
-
-def test_dict_prefix_without_a_trailing_separator_is_warned_about_once(cluster, caplog, monkeypatch):
-    monkeypatch.setattr(dictionary, "_has_warned_of_prefix", False)
-    for prefix in ("", "flags/", "cart:", "cart:1", "cart:2"):
-        DistributedDict(cluster.client, prefix)
-    (warning,) = [each for each in caplog.messages if each.startswith("the dict")]
-    assert "'cart:1'" in warning

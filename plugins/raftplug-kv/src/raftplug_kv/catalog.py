@@ -5,9 +5,20 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final
 
+from raftplug.errors import InvalidArgument
 from raftplug.kit.batching import batches
+from raftplug.kit.ops import short
 from raftplug_kv.client import KV, KeyValue
-from raftplug_kv.encoding import decoded, encoded, from_text, is_misleading, may_be_text, to_json, to_text
+from raftplug_kv.encoding import (
+    changes_meaning,
+    decoded,
+    encoded,
+    from_text,
+    is_misleading,
+    may_be_text,
+    to_json,
+    to_text,
+)
 from raftplug_kv.errors import InvalidValue
 from raftplug_kv.requests import Request
 
@@ -87,7 +98,8 @@ class Catalog:
 
         Args:
             requests: puts and compares.
-            warn: called with each key whose value is taken as a string although it looks like another type.
+            warn: called with each key whose value is taken as a string although it looks like another type.  If it
+                is given, a put into a dict raises InvalidArgument instead where the string would be misread.
 
         Returns:
             The keys outside any dict whose values are text.  Pass them to `txn`, which marks the values as text so that
@@ -99,6 +111,8 @@ class Catalog:
         for each, format in zip(requests, self._formats([[each["key"], 0] for each in requests]), strict=True):
             is_text = may_be_text(each["value"])
             if warn and is_text and is_misleading(each["value"].decode(), in_dict=format == "dict"):
+                if format == "dict" and each.get("op") == "put":
+                    _refuse_if_misread(each["value"].decode())
                 warn(each["key"])
             if format == "dict":
                 each["value"] = _stored(each["value"])
@@ -126,6 +140,14 @@ def format_queries(versions: list[list[Any]]) -> Iterator[Request]:
     """
     for part in batches(versions, lambda each: len(each[0]), _MAX_KEYS, _MAX_BYTES):
         yield {"op": "formats", "versions": part}
+
+
+def _refuse_if_misread(text: str) -> None:
+    if changes_meaning(text):
+        raise InvalidArgument(
+            f"{short(text)} is not JSON, so the dict would read it as a string, which is true: write JSON such as "
+            """false, null, 0.5 or '["a"]', or '"…"' if you mean a string"""
+        )
 
 
 def _stored(entered: bytes) -> bytes:

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import ast
 import base64
 import copy
 import json
 import re
+import warnings
 from typing import Any, Final
 
 import msgpack
@@ -24,6 +26,7 @@ _LITERAL: Final = re.compile(
     re.VERBOSE | re.IGNORECASE | re.DOTALL,
 )
 _SWITCHES: Final = ("on", "off", "yes", "no")
+_NEGATIVES: Final = ("false", "off", "no", "none", "null")
 
 
 def encoded(value: Any) -> bytes:
@@ -86,6 +89,25 @@ def is_misleading(text: str, in_dict: bool) -> bool:
     word = text.strip()
     looks_like_value = bool(_LITERAL.fullmatch(word)) or (in_dict and word.lower() in _SWITCHES)
     return looks_like_value and from_text(text) == text
+
+
+def changes_meaning(text: str) -> bool:
+    """Return whether a program would misread user input that is stored as a string because it is not JSON.
+
+    That applies to `False`, `off` and other values that are meant to be false, since a string is true, and to lists and
+    dicts in Python's syntax.  It does not apply to text that merely starts like a value: `00501`, `[Urgent] call back`.
+    """
+    word = text.strip()
+    if not is_misleading(text, in_dict=True) or word.isdigit():
+        return False
+    if word.lower() in _NEGATIVES:
+        return True
+    try:
+        with warnings.catch_warnings(action="ignore"):  # The parser warns of oddities such as unknown escapes.
+            value = ast.literal_eval(word)
+    except (SyntaxError, ValueError, TypeError, MemoryError, RecursionError):
+        return False
+    return not value or isinstance(value, list | tuple | set | dict)
 
 
 def from_text(text: str) -> Any:
