@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import threading
+from datetime import UTC, datetime, timedelta
 from unittest.mock import Mock
 
 import pytest
-from apscheduler.events import EVENT_JOB_SUBMITTED
+from apscheduler.events import EVENT_JOB_EXECUTED, EVENT_JOB_MISSED, EVENT_JOB_SUBMITTED
 from apscheduler.jobstores.base import JobLookupError
 from apscheduler.jobstores.memory import MemoryJobStore
+from apscheduler.jobstores.sqlalchemy import SQLAlchemyJobStore
 from apscheduler.schedulers.background import BackgroundScheduler
 from raftplug_primitives import AsyncElection, Election, Primitives
 from raftplug_primitives.apscheduler import LeaderOnly
@@ -206,3 +208,29 @@ def test_standby_scheduler_rarely_writes_while_the_leader_stays(client, start, r
         standby.campaign = Mock(wraps=standby.campaign)
         wait_for_calls(standby, "leader", 100)
         assert standby.campaign.call_count < 30
+
+
+def test_new_leader_runs_the_stored_jobs_with_the_default_grace_time_that_fell_due_in_the_failover(client, tmp_path):
+    stores = {"default": SQLAlchemyJobStore(f"sqlite:///{tmp_path}/jobs.db"), "own": MemoryJobStore()}
+    scheduler, has_run = BackgroundScheduler(jobstores=stores), {}
+    scheduler.add_listener(
+        lambda event: has_run.update({event.job_id: event.code == EVENT_JOB_EXECUTED}),
+        EVENT_JOB_EXECUTED | EVENT_JOB_MISSED,
+    )
+
+    def add(id, late_s, **options):
+        due = datetime.now(UTC) - timedelta(seconds=late_s)
+        scheduler.add_job("builtins:list", "interval", days=1, next_run_time=due, id=id, **options)
+
+    scheduler.start(paused=True)  # The jobs are stored before `LeaderOnly` exists, as by an earlier process.
+    add("in the failover", 30)
+    add("long before", 600)
+    add("with its own grace time", 30, misfire_grace_time=5)
+    add("not shared", 30, jobstore="own")
+    LeaderOnly(scheduler, Election(client, "failover", ttl=60))
+    scheduler.resume()
+    wait_until(lambda: len(has_run) == 4, "all jobs have run or were missed")
+    stored = scheduler.get_job("in the failover")
+    scheduler.shutdown()
+    assert [id for id in has_run if has_run[id]] == ["in the failover"]
+    assert stored.misfire_grace_time == 1

@@ -2,19 +2,26 @@
 
 from __future__ import annotations
 
+import copy
 import logging
+import math
 import threading
+from collections.abc import Callable
 from contextlib import suppress
-from time import monotonic
+from datetime import datetime
+from time import monotonic, time
 from typing import Any, Final
 
 from apscheduler.events import EVENT_SCHEDULER_RESUMED, EVENT_SCHEDULER_SHUTDOWN, EVENT_SCHEDULER_STARTED
+from apscheduler.job import Job
 from apscheduler.jobstores.base import JobLookupError
+from apscheduler.jobstores.memory import MemoryJobStore
 from apscheduler.schedulers.base import STATE_RUNNING, BaseScheduler
 
 from raftplug.errors import InvalidArgument, RaftplugError
 from raftplug_primitives.contender import Holder
 from raftplug_primitives.election import AsyncElection, Election
+from raftplug_primitives.tickets import Ticket
 
 __all__ = ["LeaderOnly"]
 
@@ -33,6 +40,25 @@ _WATCH_S: Final = 0.2
 """Seconds between a paused leader's checks of that queue."""
 _MAX_BACKOFF_S: Final = 300.0
 """The longest time between two such waits."""
+_DEFAULT_GRACE_S: Final = 1
+"""APScheduler's default `misfire_grace_time`."""
+_MARGIN_S: Final = 10.0
+"""Seconds beyond the TTL for which a dead leader may still be seen, since an election among the nodes delays expiry."""
+
+
+class _Executor:
+    """Wraps an APScheduler executor, so that `prepare(job, run_times)` chooses the job object to submit."""
+
+    def __init__(self, executor: Any, prepare: Callable[[Job, list[datetime]], Job]) -> None:
+        self._executor = executor
+        self._prepare = prepare
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._executor, name)
+
+    def submit_job(self, job: Job, run_times: list[datetime]) -> None:
+        """Submit the job that `prepare` returns."""
+        self._executor.submit_job(self._prepare(job, run_times), run_times)
 
 
 class LeaderOnly:
@@ -41,9 +67,13 @@ class LeaderOnly:
     A background thread campaigns for leadership while the scheduler is running.  The schedulers should share one job
     store, so that the next leader finds the jobs that are due.  Create this object before you start the scheduler::
 
-        scheduler = BackgroundScheduler()
+        scheduler = BackgroundScheduler(jobstores={"default": SQLAlchemyJobStore(url)})
         LeaderOnly(scheduler, Election(client, "scheduler"))
         scheduler.start()
+
+    A job that falls due during a failover runs late, if it has APScheduler's default `misfire_grace_time` of 1 second.
+    Any other grace time applies as usual.  So does the default in a `MemoryJobStore`, from which a new leader cannot
+    tell whether the job has already run.
 
     A scheduler that is elected while it is paused resigns as soon as a running scheduler campaigns.  A leader that is
     paused later stays the leader, so no jobs run until it resumes.
@@ -66,6 +96,13 @@ class LeaderOnly:
         # If the process was suspended, the scheduler's thread could wake up and run jobs before the loss is reported.
         self._process_jobs = scheduler._process_jobs
         scheduler._process_jobs = self._process_if_leader
+        # Extend the grace time as each job is submitted.  A longer default would miss the jobs that are already stored.
+        find_executor = scheduler._lookup_executor
+        scheduler._lookup_executor = lambda alias: _Executor(find_executor(alias), self._with_grace)
+        # These times are on the wall clock, like the jobs' run times.
+        self._led_at = time()  # When this process last saw any leader, or else when the scheduler started.
+        self._failover = (0.0, 0.0)  # The period before this process's term in which no leader may have run jobs.
+        self._term: Ticket | None = None  # The ticket of the term that `_failover` precedes.
         self._stopped = threading.Event()
         self._woken = threading.Event()  # Ends the pause between campaigns.
         self._thread = threading.Thread()
@@ -87,6 +124,9 @@ class LeaderOnly:
         # A stand-in may be about to resign.  After `resume`, the background thread ends that role, and wakes us.
         if self._is_stand_in or not self._election.is_leader():
             return _PAUSE_S
+        if (term := self._election._hold) is not self._term:
+            self._term, self._failover = term, (self._led_at - self._election._ttl - _MARGIN_S, time())
+        self._led_at = time()
         try:
             delay: float | None = self._process_jobs()
         except JobLookupError:  # Another process removed a job while it was being started.
@@ -96,7 +136,20 @@ class LeaderOnly:
             return float(self._scheduler.jobstore_retry_interval)
         return _POLL_S if delay is None else min(delay, _POLL_S)
 
+    def _with_grace(self, job: Job, run_times: list[datetime]) -> Job:
+        """Return `job`, or a copy with a longer grace time if the default would skip a run because of the failover."""
+        begin, end = self._failover
+        if job.misfire_grace_time != _DEFAULT_GRACE_S or not any(begin <= due.timestamp() <= end for due in run_times):
+            return job
+        if isinstance(self._scheduler._lookup_jobstore(job._jobstore_alias), MemoryJobStore):
+            return job
+        late = copy.copy(job)  # The scheduler stores `job` again, and must not store the longer grace time.
+        late._scheduler, late._jobstore_alias = job._scheduler, job._jobstore_alias
+        late.misfire_grace_time = math.ceil(time() - begin)
+        return late
+
     def _start(self, _: Any) -> None:
+        self._led_at = time()
         self._stopped.clear()
         self._thread = threading.Thread(target=self._contend, name="raftplug-leader-only", daemon=True)
         self._thread.start()
@@ -128,7 +181,7 @@ class LeaderOnly:
         if self._election.is_leader():
             is_new = was_stand_in
         else:
-            leader = self._call("leader")
+            leader = self._leader()
             is_new = leader is None and self._call("campaign", 0)
             if not is_new and self._should_wait_behind(leader):
                 is_new = self._call("campaign", _WAIT_S)
@@ -154,10 +207,19 @@ class LeaderOnly:
         """As a paused scheduler, lead if nobody else does, and resign if a running scheduler waits."""
         if not self._election.is_leader():
             self._is_stand_in, self._token = True, None
-            if self._call("leader") is None and self._call("campaign", 0):
+            if self._leader() is None and self._call("campaign", 0):
                 _logger.info("this process leads %r, but runs no jobs while it is paused", self._election.name)
-        elif self._is_stand_in and len(self._call("contenders")) > 1:
-            self._call("resign")
+        elif self._is_stand_in:
+            self._led_at = time()
+            if len(self._call("contenders")) > 1:
+                self._call("resign")
+
+    def _leader(self) -> Holder | None:
+        """Return the election's leader.  If there is one, note the time."""
+        leader: Holder | None = self._call("leader")
+        if leader is not None:
+            self._led_at = time()
+        return leader
 
     def _call(self, method: str, *arguments: Any) -> Any:
         """Call the election's method named `method` in its blocking form, even if it is an `AsyncElection`.
