@@ -5,10 +5,11 @@ from __future__ import annotations
 import math
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 import click
 
+from raftplug import Client
 from raftplug.cli import Target, emit, request_options, target
 from raftplug.errors import InvalidArgument
 from raftplug.facade import sync
@@ -17,6 +18,8 @@ from raftplug_primitives.arguments import seconds_of
 from raftplug_primitives.errors import NotAcquired
 from raftplug_primitives.fields import MOST_TTL_S
 from raftplug_primitives.requests import proposed, read
+
+_KINDS: Final = ("lock", "semaphore", "election")  # Each kind has separate names.
 
 
 @click.group("lock")
@@ -27,32 +30,58 @@ def lock() -> None:
 @lock.command("ls")
 @request_options()
 def list_locks(target: Target, timeout: float, as_json: bool) -> None:
-    """List the locks that are held."""
-    _list("lock", target, timeout, as_json)
+    """List the held locks, semaphores and elections."""
+    with target.connect() as client:
+        rows = [{**row, "kind": kind} for kind in _KINDS for row in _listed(client, kind, timeout)]
+    emit(rows, as_json)
 
 
 @lock.command("info")
 @click.argument("name")
 @request_options()
 def show_lock(name: str, target: Target, timeout: float, as_json: bool) -> None:
-    """Show who holds a lock, and who waits for it."""
+    """Show who holds a lock, and who waits for it.
+
+    NAME may also be a semaphore or an election.
+    """
     with target.connect() as client:
-        queue = sync(read)(client, {"op": "queue", "kind": "lock", "name": name}, timeout)
-    rows = [{"state": state, **_row(each)} for state in ("holders", "waiting") for each in queue[state]]
-    emit([{**row, "state": {"holders": "holds", "waiting": "waits"}[row["state"]]} for row in rows], as_json)
+        queues = _queues(client, name, timeout)
+    rows = [
+        {"state": state, **_row(each), "kind": kind}
+        for kind, queue in queues.items()
+        for state, contenders in (("holds", queue["holders"]), ("waits", queue["waiting"]))
+        for each in contenders
+    ]
+    emit(rows, as_json)
 
 
 @lock.command("break")
 @click.argument("name")
+@click.option("--kind", type=click.Choice(_KINDS), help="What to break, if several kinds are held under this name.")
 @request_options()
-def break_lock(name: str, target: Target, timeout: float, as_json: bool) -> None:
-    """Force-release a lock.
+def break_lock(name: str, kind: str | None, target: Target, timeout: float, as_json: bool) -> None:
+    """Force-release a lock, semaphore or election.
 
     The next waiter gets the lock immediately. The previous holder notices the loss within a third of its TTL.
     """
     with target.connect() as client:
-        tokens = sync(proposed)(client, {"op": "break", "kind": "lock", "name": name}, timeout)
+        transition = {"op": "break", "kind": kind or _held_kind(client, name, timeout), "name": name}
+        tokens = sync(proposed)(client, transition, timeout)
     emit({"name": name, "broken": tokens}, as_json)
+
+
+def _queues(client: Client, name: str, timeout: float) -> dict[str, Any]:
+    """Return the holders and waiters under `name`, by kind."""
+    return {kind: sync(read)(client, {"op": "queue", "kind": kind, "name": name}, timeout) for kind in _KINDS}
+
+
+def _held_kind(client: Client, name: str, timeout: float) -> str:
+    """Return the kind of resource that is held under `name`, or "lock" if none is."""
+    kinds = [kind for kind, queue in _queues(client, name, timeout).items() if queue["holders"]]
+    if len(kinds) > 1:
+        choices = " or ".join(f"--kind {kind}" for kind in kinds)
+        raise InvalidArgument(f"several kinds are held under the name {name!r}: give {choices}")
+    return kinds[0] if kinds else "lock"
 
 
 def _duration(context: click.Context, parameter: click.Parameter, value: str | None) -> float | None:
@@ -126,14 +155,19 @@ def run(
 
 @click.group("election")
 def election() -> None:
-    """Inspect leader elections."""
+    """Inspect leader elections.
+
+    To show the candidates, or to end a term, use `raftplug lock info` and `raftplug lock break`.
+    """
 
 
 @election.command("ls")
 @request_options()
 def list_elections(target: Target, timeout: float, as_json: bool) -> None:
     """List the elections that have a leader."""
-    _list("election", target, timeout, as_json)
+    with target.connect() as client:
+        rows = _listed(client, "election", timeout)
+    emit(rows, as_json)
 
 
 @click.group("primitives")
@@ -172,10 +206,10 @@ def run_demo(url: str | None, svg: Path | None, as_json: bool) -> None:
     demo(url, svg, as_json)
 
 
-def _list(kind: str, target: Target, timeout: float, as_json: bool) -> None:
-    with target.connect() as client:
-        found = sync(read)(client, {"op": "list", "kind": kind}, timeout)
-    emit([{"name": each["name"], **_row(each), "waiting": each["waiting"]} for each in found], as_json)
+def _listed(client: Client, kind: str, timeout: float) -> list[dict[str, Any]]:
+    """Return an output row for each holder of a resource of this kind."""
+    found = sync(read)(client, {"op": "list", "kind": kind}, timeout)
+    return [{"name": each["name"], **_row(each), "waiting": each["waiting"]} for each in found]
 
 
 def _row(found: dict[str, Any]) -> dict[str, Any]:
