@@ -145,11 +145,12 @@ def test_process_exit_waits_for_a_slow_job_beyond_the_shorter_ttl_of_another_job
         assert steps == ["begun", "ended"]
 
 
-def test_client_close_gives_up_leadership_of_a_job_that_is_still_running_after_the_exit_timeout(virtual):
+def test_leadership_of_a_job_that_is_still_running_after_the_exit_timeout_expires_instead_of_being_released(virtual):
     with Client(virtual.url) as client:
         start_job(virtual, client, "job", 10, last_step_s=100)
         assert seconds_of_exit(virtual) == pytest.approx(10, abs=0.1)
-    assert not Election(virtual.client, "job").locked()
+    assert Election(virtual.client, "job").locked()
+    assert Election(virtual.client, "job").campaign(11)
 
 
 def test_process_exit_waits_for_no_job_once_any_job_has_lost_its_leadership(virtual, caplog):
@@ -159,5 +160,5 @@ def test_process_exit_waits_for_no_job_once_any_job_has_lost_its_leadership(virt
         Election(virtual.client, "broken").break_lock()
         virtual.sleep(10)
         assert seconds_of_exit(virtual) == 0
-    assert not Election(virtual.client, "healthy").locked()
+    assert Election(virtual.client, "healthy").locked()
     assert caplog.text.count("another process may run the job of 'broken'") == 2

@@ -95,6 +95,32 @@ def test_coordinator_stop_releases_its_locks_and_leadership(url: str) -> None:
     second.stop()
 
 
+@pytest.fixture
+def shared(virtual, monkeypatch):
+    """A tooz lock on the virtual clock."""
+    coordinator = get_coordinator(f"raftplug+{virtual.url}?timeout=3", "member")
+    monkeypatch.setattr(f"{type(coordinator).__module__}.ThreadPoolExecutor", lambda *_: AtOnce())
+    coordinator.start()
+    yield coordinator.get_lock("shared")
+    coordinator.stop()
+
+
+def test_tooz_lock_is_free_once_other_threads_have_released_each_acquisition(virtual, shared) -> None:
+    assert shared.acquire() and shared.break_()
+    virtual.sleep(2)
+    assert shared.acquire(shared=True) and shared.acquire(shared=True)
+    assert virtual.spawn(shared.is_still_owner).result()
+    assert [virtual.spawn(shared.release).result() for _ in range(4)] == [False, True, True, False]
+    assert not shared.break_()
+
+
+def test_thread_whose_tooz_lock_was_lost_or_refused_leaves_the_holder_alone(virtual, shared) -> None:
+    assert shared.acquire() and shared.break_() and virtual.spawn(shared.acquire).result()
+    assert not shared.release() and not shared.release()
+    assert not virtual.spawn(lambda: shared.acquire(blocking=False) or shared.release()).result()
+    assert virtual.spawn(shared.release).result()
+
+
 class AtOnce(Executor):
     """Runs the driver's requests in the caller's thread, which is on the virtual clock."""
 

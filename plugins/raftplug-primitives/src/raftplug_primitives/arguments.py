@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import logging
 import os
 import socket
 from collections.abc import Callable, Mapping
 from datetime import timedelta
-from functools import lru_cache, wraps
+from functools import wraps
 from typing import Any, TypeVar, cast
 
 from raftplug import Client
@@ -28,16 +27,13 @@ def check_place(client: Any, name: Any) -> None:
         raise InvalidArgument(f"name must be text, not {type(name).__name__}")
 
 
-def warn_if_one_value(values: object, method: str) -> None:
-    """Warn if `method`, which takes several values, got a string, bytes or a mapping, and so will store its parts."""
+def refuse_one_value(values: object, method: str) -> None:
+    """Raise InvalidArgument if `method` got a string, bytes or a mapping, whose parts it would store one by one."""
     if isinstance(values, str | bytes | bytearray | Mapping):
-        _warn_of_parts(method, type(values).__name__)
-
-
-@lru_cache(100)  # A program repeats its mistake with each call.
-def _warn_of_parts(method: str, kind: str) -> None:
-    text = "%s iterates over the %s object that it was given, and stores each part: put a single value in a list"
-    logging.getLogger("raftplug.primitives").warning(text, method, kind)
+        raise InvalidArgument(
+            f"{method} takes several values, not one {type(values).__name__}: put it in a list, or pass list(…) of it "
+            "to store its parts"
+        )
 
 
 def holder_of(holder: Any) -> str:

@@ -12,7 +12,7 @@ from raftplug import Client
 from raftplug.errors import ClusterError, InvalidArgument, QuotaExceeded, RaftplugError
 from raftplug.facade import Steps, coroutine, sync
 from raftplug.kit.closing import is_closing
-from raftplug.kit.guards import guarded
+from raftplug.kit.guards import Repair, guarded
 from raftplug_primitives.contender import Contender, Holder, holders_of
 from raftplug_primitives.locks import AsyncLock, Lock
 from raftplug_primitives.observer import AsyncObserver, Observer
@@ -48,6 +48,7 @@ class _Candidate(_Public):
 
     _kind = "election"
     _term: Term | None = None  # The most recent leadership term that `keep_running` started.
+    _resigned_id: int | None = None  # The ticket that `resign` was last called for.
 
     def is_leader(self) -> bool:
         """Whether this object is certain to be the leader.  This is a local check that sends no request."""
@@ -63,12 +64,38 @@ class _Candidate(_Public):
         if self._term is not None:
             self._term.set()
 
-    def _forget(self, hold: Ticket) -> bool:
-        """Stop tracking the acquisition `hold`.  If `keep_running` runs a job under it, tell that job to stop."""
-        if self._term is not None and self._term.ticket is hold and not hold.is_inherited():
-            # The job is normally stopped by the `lost` future, which does not complete on a voluntary resignation.
-            self._term.set()
-        return super()._forget(hold)
+    def _resign(self) -> Steps[bool]:
+        """Give up the leadership, so that the next candidate gets it.
+
+        If `keep_running` is running a job, this only tells the job to stop, and does not wait.  The leadership then
+        ends when the job has returned.
+
+        Returns:
+            False if this object was not the leader.
+
+        Raises:
+            ClusterError: the group cannot be reached; the leadership ends when the TTL expires.
+        """
+        hold = self._releasable()
+        if hold is not None and self._stop_job(hold):
+            return hold.is_held()
+        return (yield from self._give(hold))
+
+    def _plan_resign(self) -> Repair:
+        """Return a cleanup function that completes an interrupted `resign`."""
+        hold, release = self._releasable(), self._plan_release()
+        return lambda: (hold is not None and self._stop_job(hold)) or release()
+
+    def _stop_job(self, hold: Ticket) -> bool:
+        """Keep `keep_running` from running a job under the ticket `hold`.  Returns whether one may still be running."""
+        if hold.is_inherited():
+            return False
+        self._resigned_id = hold.id  # Set this first, for a term that `_next_term` is just creating.
+        term = self._term
+        if term is None or term.ticket is not hold:
+            return False
+        term.set()
+        return term.is_active
 
     def _next_term(self, pause: float) -> Steps[Term | None]:
         """Wait `pause` seconds, then campaign until this object is the leader.  This is a step of `keep_running`.
@@ -85,7 +112,7 @@ class _Candidate(_Public):
                     self._term = Term(self._client, self.name, ticket, self.cancel)
                     # If another thread called `cancel` or `resign` just before `_term` was assigned, that call could
                     # not stop the new term.  So stop it here.
-                    if self._is_cancelled or ticket not in self._granted:
+                    if self._is_cancelled or ticket.id == self._resigned_id:
                         self._term.set()
                     _logger.info("this process runs the job of %r from now on", self.name)
                     return self._term
@@ -113,6 +140,7 @@ class _Candidate(_Public):
         """
         term.set()
         self._reduce(term.ticket, 0)
+        term.is_active = False
         term.allow_exit()
 
 
@@ -129,7 +157,7 @@ class Election(_Candidate, Lock):
     """
 
     campaign = guarded(sync(Contender._acquire), Contender._plan_taking)
-    resign = guarded(sync(Contender._release), Contender._plan_release)
+    resign = release = guarded(sync(_Candidate._resign), _Candidate._plan_resign)
     leader = sync(_Candidate._leader)
     _begin_term = guarded(sync(_Candidate._next_term), Contender._plan_taking)
 
@@ -138,11 +166,14 @@ class Election(_Candidate, Lock):
 
         Raises the same errors as a `with` block.  Losing the leadership does not stop the function, so use
         `keep_running` for long-running work.
+
+        Raises:
+            InvalidArgument: `function` returns a coroutine, or is a generator function.  Its code would run only after
+                the resignation.
         """
-        if inspect.iscoroutinefunction(function):
-            _logger.warning("a coroutine would run after the resignation from %r: use an AsyncElection", self.name)
+        _require_blocking(function, "run")
         with self:
-            return function(*args, **kwargs)
+            return _not_a_coroutine(function(*args, **kwargs), "run")
 
     def keep_running(
         self, job: Callable[Concatenate[threading.Event, P], object], /, *args: P.args, **kwargs: P.kwargs
@@ -159,18 +190,17 @@ class Election(_Candidate, Lock):
         process exits sooner if the lease of this or another election ends while its background job is still running.
 
         Raises:
-            InvalidArgument: the job is a coroutine function or cannot take these arguments, or the group runs another
-                state machine.
+            InvalidArgument: the job returns a coroutine, is a generator function or cannot take these arguments, or the
+                group runs another state machine.
             ClusterError: the client's cluster was replaced by another, and the client cannot switch to that cluster.
         """
-        if inspect.iscoroutinefunction(job):
-            raise InvalidArgument("the job is a coroutine function: use `await AsyncElection(...).keep_running(job)`")
+        _require_blocking(job, "keep_running")
         _check_job(job, "job(stop, *args, **kwargs)", (None, *args), kwargs)
         pause = 0.0
         while (term := self._begin_term(pause)) is not None:
             try:
-                term.delay_exit()
-                term.run(lambda stop: job(stop, *args, **kwargs))
+                term.begin()
+                _not_a_coroutine(term.run(lambda stop: job(stop, *args, **kwargs)), "keep_running")
             finally:
                 self._end_term(term)
             pause = _PAUSE_S
@@ -190,7 +220,7 @@ class AsyncElection(_Candidate, AsyncLock):
     """The asyncio version of `Election`."""
 
     campaign = guarded(coroutine(Contender._acquire), Contender._plan_taking)
-    resign = guarded(coroutine(Contender._release), Contender._plan_release)
+    resign = release = guarded(coroutine(_Candidate._resign), _Candidate._plan_resign)
     leader = coroutine(_Candidate._leader)
     _begin_term = guarded(coroutine(_Candidate._next_term), Contender._plan_taking)
 
@@ -212,7 +242,7 @@ class AsyncElection(_Candidate, AsyncLock):
         pause = 0.0
         while (term := await self._begin_term(pause)) is not None:
             try:
-                term.delay_exit()
+                term.begin()
                 await term.run_async(lambda: job(*args, **kwargs))
             finally:
                 self._end_term(term)
@@ -263,6 +293,22 @@ class AsyncGroup(_Member, AsyncLock):
     def observe(self, timeout: float | None = None) -> AsyncObserver[list[Holder]]:
         """Like `Group.observe`, but for use with `async for`."""
         return AsyncObserver(self._client, self._query(), timeout, holders_of)
+
+
+def _require_blocking(job: object, method: str) -> None:
+    """Raise InvalidArgument if calling `job` in the `Election` method named `method` would not run the job's code."""
+    if inspect.iscoroutinefunction(job):
+        raise InvalidArgument(f"the job is a coroutine function: use `await AsyncElection(...).{method}(job)`")
+    if inspect.isgeneratorfunction(job) or inspect.isasyncgenfunction(job):
+        raise InvalidArgument("the job is a generator function: pass a function that iterates over the generator")
+
+
+def _not_a_coroutine(result: T, method: str) -> T:
+    """Return a job's result.  If it is a coroutine, as from a lambda, close it and raise InvalidArgument."""
+    if inspect.iscoroutine(result):
+        result.close()
+        raise InvalidArgument(f"the job has returned a coroutine: use `await AsyncElection(...).{method}(job)`")
+    return result
 
 
 def _check_job(job: object, call: str, args: tuple[object, ...], kwargs: dict[str, object]) -> None:

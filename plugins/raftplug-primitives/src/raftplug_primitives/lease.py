@@ -182,7 +182,7 @@ class Lease(_Lease):
 
     lease = Lease(client, "cleanup", ttl=3600)
     if lease.obtain():
-        clean_up()        # Runs on one host per hour.
+        clean_up()        # Runs at each call in one process, until that stops calling for an hour.
     """
 
     obtain = sync(_Lease._obtain)

@@ -9,7 +9,7 @@ from raftplug import Client
 from raftplug.errors import TooLarge
 from raftplug.facade import Steps, coroutine, sync
 from raftplug.outcomes import set_executed, was_executed
-from raftplug_primitives.arguments import Duration, check_place, seconds_of, warn_if_one_value
+from raftplug_primitives.arguments import Duration, check_place, refuse_one_value, seconds_of
 from raftplug_primitives.contender import Contender
 from raftplug_primitives.errors import LockLost
 from raftplug_primitives.items import Key
@@ -301,7 +301,7 @@ class _Set(Items):
     def _update(self, members: Iterable[Key], owner: Contender | None = None) -> Steps[None]:
         """Add several members atomically.  Otherwise like `add`."""
         if not isinstance(members, Mapping):  # A mapping's keys are a set.
-            warn_if_one_value(members, "Set.update")
+            refuse_one_value(members, "Set.update")
         yield from self._store(dict.fromkeys(members), owner=owner)
 
     def _discard(self, member: Key) -> Steps[bool]:
