@@ -23,6 +23,7 @@ class FakeClient(Client):
     """A client without a thread, whose clock runs at its own rate.  It runs generators as `raftplug.facade` does."""
 
     _loop: Any = None  # In place of the property.
+    cluster_id = "01"  # In place of the property, which would connect.
 
     def __init__(self, world: World, id: str, rate: float = 1.0) -> None:
         self.id = id
