@@ -106,7 +106,7 @@ def test_lock_ls_info_and_run_and_election_ls_work_against_a_cluster(url: str) -
         report = Lock(client, "report", holder="worker 1")
         with report:
             assert "worker 1" in raftplug("lock", "ls").stdout
-            assert raftplug("lock", "info", "report").stdout.split()[:6:5] == ["STATE", "worker"]
+            assert raftplug("lock", "info", "report").stdout.split()[:7:6] == ["STATE", "worker"]
             refused = raftplug("lock", "run", "--wait", "0", "report", "--", "true")
             assert (refused.returncode, "'report' is held by worker 1" in refused.stderr) == (1, True)
         done = raftplug("lock", "run", "report", "--", "sh", "-c", "echo $RAFTPLUG_LOCK_TOKEN; exit 7")

@@ -157,7 +157,8 @@ class Election(_Candidate, Lock):
     """
 
     campaign = guarded(sync(Contender._acquire), Contender._plan_taking)
-    resign = release = guarded(sync(_Candidate._resign), _Candidate._plan_resign)
+    resign = guarded(sync(_Candidate._resign), _Candidate._plan_resign)
+    release = resign
     leader = sync(_Candidate._leader)
     _begin_term = guarded(sync(_Candidate._next_term), Contender._plan_taking)
 
@@ -220,7 +221,8 @@ class AsyncElection(_Candidate, AsyncLock):
     """The asyncio version of `Election`."""
 
     campaign = guarded(coroutine(Contender._acquire), Contender._plan_taking)
-    resign = release = guarded(coroutine(_Candidate._resign), _Candidate._plan_resign)
+    resign = guarded(coroutine(_Candidate._resign), _Candidate._plan_resign)
+    release = resign
     leader = coroutine(_Candidate._leader)
     _begin_term = guarded(coroutine(_Candidate._next_term), Contender._plan_taking)
 
