@@ -151,17 +151,26 @@ def test_storage_failure_or_invariant_violation_in_a_job_stops_the_whole_node(d,
 
 
 @pytest.mark.slow
-def test_entry_that_fails_all_replicas_of_a_group_is_reported_and_can_be_skipped(d, monkeypatch):
-    monkeypatch.setattr(Fragile, "poison", 13)
+def test_entry_that_fails_each_leader_of_a_group_is_reported_and_can_be_skipped(d, monkeypatch):
+    apply = Fragile.apply_transition
+
+    def poisoned(self, transition):
+        if transition == 13:
+            raise LocalFailure("poison")
+        return apply(self, transition)
+
+    monkeypatch.setattr(Fragile, "apply_transition", poisoned)
     assert d.nodes[leader_of(d)].propose(13).exception(20)
-    d.until(lambda: all("group_failed" in d.codes(id) for id in IDS))
+    # Only a leader executes an entry that has no seal, and the last replica cannot be elected.
+    d.until(lambda: sum("group_failed" in d.codes(id) for id in IDS) == 2)
+    failed = next(id for id in IDS if "group_failed" in d.codes(id))
     assert d.client("b").propose(2, 20) == 2
-    row = d.nodes["n1"].status()
+    row = d.nodes[failed].status()
     index = row["applied"] + 1
     assert f"entry {index} of group a" in row["problems"][0] and "raftplug skip" in row["problems"][0]
     d.stop()
     places = [str(d.root / id) for id in IDS]
-    assert "stopped here" in CliRunner().invoke(cli.main, ["log", places[0], "--group", "a"]).output
+    assert "stopped here" in CliRunner().invoke(cli.main, ["log", str(d.root / failed), "--group", "a"]).output
     assert CliRunner().invoke(cli.main, ["skip", *places, "--group", "a", "--entry", str(index)]).exit_code == 0
     d.start()
     assert d.client().propose(2, 30) == 2
@@ -253,8 +262,7 @@ def test_sole_node_survives_a_full_disk_and_applies_each_transition_once(tmp_pat
 def test_stale_read_returns_no_older_state_after_a_restart_of_a_replica_that_ran_out_of_space(d):
     id = follower_of(d)
     machine, d.cut = machine_of(d.nodes[id]), {id}
-    for number in (2, 3, 4):
-        d.client().propose(number, 20)
+    d.client().propose_many([2, 3, 4], timeout=20)  # They share a seal, so the replica applies them in one job.
     apply = machine.apply_transition
 
     def until_full(transition):

@@ -180,6 +180,8 @@ class Disk(RecordStorage):
 
 
 class Adder(StateMachine):
+    stable_transitions = True  # A transition then takes one write.
+
     def __init__(self, schedule: Schedule) -> None:
         self.schedule = schedule
         self.executed: list[int] = []
