@@ -213,6 +213,13 @@ def test_beat_scheduler_refuses_a_password_that_celery_report_would_print(settin
     assert "hunter2" not in str(caught.value)
 
 
+def test_beat_scheduler_names_the_fault_in_its_environment(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("RAFTPLUG_REDIS", "redis://localhost")
+    monkeypatch.setenv("RAFTPLUG_CLUSTER_KEY", "cluster.key")
+    with pytest.raises(ImproperlyConfigured, match="not a valid key"):
+        Scheduler(Celery("shop", set_as_current=False), lazy=True)
+
+
 def test_beat_scheduler_raises_improperly_configured_without_raftplug_redis() -> None:
     with pytest.raises(ImproperlyConfigured, match="raftplug_redis is missing"):
         Scheduler(Celery("shop", set_as_current=False), lazy=True)

@@ -258,8 +258,8 @@ def _require_environment() -> None:
         Client().close()
     except InvalidArgument as error:
         raise ImproperlyConfigured(
-            "raftplug_redis is missing in Celery's configuration: set it to the URL of the Redis that the raftplug "
-            'group uses, such as app.conf.raftplug_redis = "redis://localhost:6379"'
+            f"raftplug_redis is missing in Celery's configuration, and the environment does not replace it ({error}): "
+            'correct the environment, or set app.conf.raftplug_redis to a URL such as "redis://localhost:6379"'
         ) from error
 
 
