@@ -146,7 +146,8 @@ def _refuse_if_misread(text: str) -> None:
     if changes_meaning(text):
         raise InvalidArgument(
             f"{short(text)} is not JSON, so the dict would read it as a string, which is true: write JSON such as "
-            """false, null, 0.5 or '["a"]', or '"…"' if you mean a string"""
+            """false, null, 0.5 or '["a"]', or '"…"' if you mean a string. In a transaction, put that JSON inside """
+            "the value's string"
         )
 
 

@@ -181,9 +181,9 @@ class Election(_Candidate, Lock):
     ) -> None:
         """Keep a job running on one candidate: call `job(stop, *args, **kwargs)` whenever this object is the leader.
 
-        `stop` is an event that is set when the leadership ends; the job must then return.  When the job returns or
-        raises, for whatever reason, this object resigns and campaigns again a second later.  The job's exceptions are
-        logged.
+        `stop` is an event that is set when the leadership ends, and by `resign` or `cancel`; the job must then return.
+        When the job returns or raises, for whatever reason, this object resigns and campaigns again a second later.
+        The job's exceptions are logged.
 
         This method waits through outages.  It returns after `cancel`, or when the client is closed.
 
