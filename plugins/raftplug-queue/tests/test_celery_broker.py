@@ -6,10 +6,11 @@ import time
 
 import pytest
 import queue_tasks
-from celery import chord
+from celery import Celery, chord
 from kombu import Connection, Exchange, Queue
 from kombu.common import Broadcast
 from queue_cluster import kill
+from raftplug_queue.celery.broker import _brokers
 
 from raftplug.errors import InvalidArgument, OutcomeUnknown
 from support.waiting import wait_until
@@ -49,6 +50,24 @@ def test_bindings_route_messages_published_on_other_connections(cluster):
         with pytest.raises(InvalidArgument, match="no queue is bound"):
             producer.Producer().publish(1, "c", exchange=topic, headers={"task": "t"})
         assert [queue(consumer).purge() for queue in queues] == [2, 1, 1]
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"exchange": Exchange("images"), "routing_key": "images", "durable": False, "auto_delete": True},
+        {"exchange": Exchange("everyone", "fanout"), "auto_delete": True},
+        {"exclusive": True},
+    ],
+    ids=["transient", "fanout", "exclusive"],
+)
+def test_task_in_a_transient_queue_outlives_its_sender(cluster, jobs, options):
+    with Celery(broker=f"raftplug+{cluster.url}", set_as_current=False) as app:
+        app.send_task("resize", queue=Queue(jobs.tube, **options))
+    while _brokers:  # As at the exit of the process.
+        _brokers.popitem()[1].close()
+    with connect(cluster) as connection:
+        assert Queue(jobs.tube)(connection).get(no_ack=True).headers["task"] == "resize"
 
 
 def test_a_task_that_is_published_again_after_a_timeout_is_stored_once(cluster, jobs):

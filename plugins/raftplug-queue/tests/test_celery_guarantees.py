@@ -21,7 +21,6 @@ NO_PREFETCH = {"worker_prefetch_multiplier": 1}
 # With each of these options, Celery counts more free pool slots than the pool has processes.
 MAX_TASKS, MAX_MEMORY, AUTOSCALE = "--max-tasks-per-child=1", "--max-memory-per-child=1", "--autoscale=2,0"
 SOLO, GEVENT = "--pool=solo", "--pool=gevent"
-ADVICE = "set the transport option attempts"
 
 
 class Site:
@@ -252,14 +251,13 @@ def test_task_that_kills_its_pool_process_is_repeated_only_as_the_settings_allow
     ("pool", "how"),
     [("prefork", "kill"), ("prefork", "reject"), ("threads", "reject"), ("gevent", "reject"), ("solo", "reject")],
 )
-def test_requeued_task_keeps_its_place_and_the_worker_recommends_attempts_once(site, pool, how):
+def test_task_that_is_requeued_five_times_lets_the_tasks_behind_it_run(site, pool, how):
     site.configure(**LATE, **NO_PREFETCH)
     site.send([0], "fail", how=how, times=6)
     site.send([1, 2])
     site.start(f"--pool={pool}")
     site.outcome()
-    assert site.runs() == [0] * 7 + [1, 2]
-    assert site.log().count(ADVICE) == 1
+    assert site.runs() == [0] * 5 + [1, 2, 0, 0]
 
 
 @pytest.mark.parametrize("pool", ["prefork", "threads", "gevent", "solo"])

@@ -1,65 +1,60 @@
-"""Tests for the warning about a message that is requeued again and again."""
+"""A message that keeps coming back moves to the end of its queue, so that the messages behind it are delivered."""
 
 import pytest
-from raftplug_queue.celery import requeues
-from test_celery_broker import connect
-
-pytestmark = pytest.mark.process
+from queue_machines import Queue, S
 
 
-def warnings(caplog):
-    return [message for message in caplog.messages if "option attempts" in message]
+def queue_at(version, bodies):
+    queue = Queue()
+    queue.at.version = version
+    queue.machine.upgraded(queue.at)
+    for body in bodies:
+        queue.put(body=body.encode())
+    return queue
 
 
-def requeue(queue, times):
-    for _ in range(times):
-        queue.get_nowait().requeue()
+def body_of(queue, id):
+    return queue.machine.store.at(id).body.decode()
 
 
-def test_fifth_delivery_of_a_requeued_message_is_warned_of(cluster, jobs, caplog):
-    with connect(cluster) as connection, connection.SimpleQueue(jobs.tube) as queue:
-        queue.put(0, headers={"task": "resize"})
-        id = jobs.peek().id
-        requeue(queue, 4)
-        assert not warnings(caplog)
-        requeue(queue, 1)
-    (warning,) = warnings(caplog)
-    assert f"job {id} of {jobs.tube!r} (task 'resize') was delivered to this worker 5 times" in warning
+def requeued(queue, times, untimed=True, unused=False):
+    """Reserve the first job and release it, again and again.  Return the jobs' bodies."""
+    bodies = ""
+    for ticket in range(1, times + 1):
+        (id,) = queue.reserve(ticket, untimed=untimed)
+        bodies += body_of(queue, id)
+        assert queue("release", id=id, lease=1, ticket=ticket, unused=unused) == "ready"
+        queue.reload()
+    return bodies
 
 
-def test_many_requeued_messages_cause_one_warning_per_interval(cluster, jobs, caplog, monkeypatch):
-    with connect(cluster) as connection, connection.SimpleQueue(jobs.tube) as queue:
-        for now, expected in ((0, 1), (599, 1), (600, 2)):
-            monkeypatch.setattr(requeues, "monotonic", lambda now=now: now)
-            queue.put(0)
-            requeue(queue, 5)
-            queue.get_nowait().ack()
-            assert len(warnings(caplog)) == expected
+def test_message_goes_to_the_end_from_its_fifth_requeue_on():
+    queue = queue_at(5, "ab")
+    assert requeued(queue, 13) == "aaaaabbbbbaba"
+    assert (queue.tube("ready"), queue.tube("total")) == (2, 2)
 
 
-def test_deliveries_that_a_shutdown_returned_do_not_count(cluster, jobs, caplog):
-    with connect(cluster) as connection:
-        connection.SimpleQueue(jobs.tube).put(0)
-    for _ in range(5):
-        with connect(cluster) as connection:
-            connection.SimpleQueue(jobs.tube).get(timeout=60)
-    with connect(cluster) as connection:
-        requeue(connection.SimpleQueue(jobs.tube), 4)
-    assert not warnings(caplog)
+@pytest.mark.parametrize(("version", "options"), [(4, {}), (5, {"untimed": False}), (5, {"unused": True})], ids=str)
+def test_old_log_entries_beanstalkd_jobs_and_unused_deliveries_keep_their_place(version, options):
+    assert requeued(queue_at(version, "ab"), 7, **options) == "aaaaaaa"
 
 
-def test_message_with_limited_attempts_is_not_warned_of(cluster, jobs, caplog):
-    with connect(cluster, attempts=9) as connection, connection.SimpleQueue(jobs.tube) as queue:
-        queue.put(0)
-        queue.get(timeout=60).requeue()
-        for _ in range(5):
-            queue.get(timeout=60).requeue()
-    assert not warnings(caplog)
+@pytest.mark.parametrize(
+    ("version", "untimed", "last"), [(5, True, "dcb"), (4, True, "abc"), (5, False, "abc")], ids=str
+)
+def test_task_that_kills_its_whole_worker_lets_the_prefetched_and_waiting_tasks_run(version, untimed, last):
+    queue, deliveries = queue_at(version, "abcd"), []
+    for lease in range(10, 16):
+        queue("grant", lease=lease, ttl=S)
+        deliveries.append("".join(body_of(queue, id) for id in queue.reserve(1, lease=lease, count=3, untimed=untimed)))
+        queue.elapse(2)
+    assert deliveries == ["abc"] * 5 + [last]
 
 
-def test_requeue_counts_are_bounded(monkeypatch):
-    monkeypatch.setattr(requeues, "_MAX_JOBS", 3)
-    counter = requeues.Requeues()
-    for id in range(10):
-        counter.count(id)
-        assert 0 < len(counter._counts) <= 3
+def test_message_that_is_out_of_attempts_stays_buried():
+    queue = queue_at(5, "")
+    queue.put(attempts=5)
+    requeued(queue, 4)
+    queue.reserve(5, untimed=True)
+    queue("release", id=1, lease=1, ticket=5)
+    assert queue.job() == "buried"

@@ -140,3 +140,30 @@ def test_connection_error_names_the_tls_failure_even_after_a_slow_handshake(secu
 def test_repr_hides_a_password_that_contains_url_delimiters(scheme, character):
     connection = Connection(f"raftplug+{scheme}://:s3cret{character}s3cret@h/0", transport_options={"master_name": "m"})
     assert "s3cret" not in f"{connection!r} {connection.transport.options!r}"
+
+
+def test_broker_port_and_vhost_apply_as_they_do_with_the_redis_broker(secure):
+    port, query = secure.primary.port, "?ssl_cert_reqs=CERT_NONE"
+    compare_brokers(f"rediss://127.0.0.1{query}", broker_port=port, broker_vhost="3")
+    compare_brokers(f"rediss://127.0.0.1:{port}/2{query}", broker_port=1, broker_vhost="3")
+    compare_brokers(f"rediss://127.0.0.1:{port}{query}", broker_vhost="/")
+    with pytest.raises(InvalidArgument, match="broker_vhost"):
+        Connection("raftplug+redis://127.0.0.1", virtual_host="shop").transport  # noqa: B018
+
+
+@pytest.mark.parametrize(
+    ("url", "completed"),
+    [
+        ("redis://", "redis://cache:7000/3"),
+        ("redis://:pw@[::1]/?ssl=false", "redis://:pw@[::1]:7000/3?ssl=false"),
+        ("redis://own:1/0", "redis://own:1/0"),
+        ("redis://own:1?db=0", "redis://own:1?db=0"),
+        ("redis+socket:///run/redis", "unix:///run/redis?db=3"),
+        ("memory://a", "memory://a"),
+    ],
+)
+def test_backend_takes_what_its_url_lacks_from_the_settings_of_the_redis_backend(url, completed):
+    made = app(
+        broker_url="memory://", result_backend=f"raftplug+{url}", redis_host="cache", redis_port=7000, redis_db=3
+    )
+    assert made.backend._options.place.urls == (completed,)

@@ -12,6 +12,7 @@ import time
 import types
 from uuid import uuid4
 
+import celery
 import pytest
 import queue_tasks
 from celery import Celery, chord, group
@@ -77,12 +78,14 @@ def test_running_chord_completes_despite_a_drain_and_a_redis_restart_without_dat
         jobs.drain(False)
 
 
-def test_chord_callback_runs_once_although_the_process_that_publishes_it_is_killed(workers, make, tmp_path):
-    app = make(task_acks_late=True, task_reject_on_worker_lost=True)
+@pytest.mark.parametrize("late", [False, True])
+def test_chord_callback_runs_once_although_the_process_that_publishes_it_is_killed(workers, make, tmp_path, late):
+    app = make(task_acks_late=late, task_reject_on_worker_lost=late)
     (tmp_path / "die").touch()
     result = chord([app.tasks["note"].si(label) for label in "abc"], app.tasks["length"].s(), app=app).delay()
     workers.worker(app, "one", "-c1", "--without-mingle")
-    assert result.get(60) == 3 and labels(tmp_path) == list("abcc")
+    is_repeated = late and celery.VERSION < (5, 7)
+    assert result.get(60) == 3 and labels(tmp_path) == list("abc" + "c" * is_repeated)
 
 
 @pytest.mark.parametrize(("pool", "late"), [("prefork", False), ("gevent", True)])

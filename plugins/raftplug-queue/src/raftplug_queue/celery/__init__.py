@@ -11,13 +11,13 @@ broker.py      the client that the connections of a process share, and how long 
 parts.py       splits large results and messages into parts
 publishing.py  publishes messages
 feed.py        prefetching and acknowledging
-requeues.py    warns of a message that is requeued again and again
 channel.py     queues, exchanges and consumers
 declarations.py  kombu's cache of declared queues
 transport.py   connections and event loops
 handover.py    passes tasks to the prefork pool
 starts.py      records the start of a task in the Raft log before the task runs
 interruptions.py  time limits and cancellations
+reports.py     hides passwords in `celery report`
 tools.py       registers this transport with Celery and Flower
 backend.py     results and chords
 """
@@ -32,7 +32,8 @@ __all__ = ["Transport", "confirm"]
 
 TRANSPORT_ALIASES["raftplug"] = f"{__name__}:Transport"
 if find_spec("celery"):
-    from raftplug_queue.celery import interruptions, starts
+    from raftplug_queue.celery import interruptions, reports, starts
 
     starts.install()
     interruptions.install()
+    reports.install()

@@ -27,7 +27,7 @@ from raftplug_queue import calls
 from raftplug_queue.calls import Request
 from raftplug_queue.celery import parts, publishing, sendings, stalls, worker
 from raftplug_queue.celery.broker import Broker, broker_of
-from raftplug_queue.celery.options import Options, options_of, parse, warn_once
+from raftplug_queue.celery.options import Options, options_of, parse
 from raftplug_queue.celery.transport import Transport
 from raftplug_queue.machine.chords import FINISHED_LIFETIME_US, MIN_LIFETIME_US
 from raftplug_queue.machine.requests import MAX_U32, MAX_VALUE, SECOND
@@ -68,10 +68,14 @@ def _name(key: str | bytes) -> str:
     return text if len(text) < 200 and text.isprintable() else sha256(text.encode(errors="replace")).hexdigest()
 
 
+def _microseconds(seconds: float | None) -> int:
+    return min(max(0, math.ceil((seconds or 0) * SECOND)), MAX_U32 * SECOND)
+
+
 class Backend(KeyValueStoreBackend):  # type: ignore[misc]  # Celery ships no types.
     """The Celery result backend `raftplug`."""
 
-    supports_native_join = supports_autoexpire = True
+    supports_native_join = supports_autoexpire = supports_failure_expires = True
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
@@ -93,11 +97,8 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]  # Celery ships no ty
                 "otherwise give the nodes' URL, such as raftplug+redis://host:6379"
             )
         conf = self.app.conf
-        login = {
-            "username": conf.get("redis_username"),
-            "password": conf.get("redis_password"),
-            "credential_provider": conf.get("redis_backend_credential_provider"),
-        }
+        login = {name: conf.get(f"redis_{name}") for name in ("username", "password", "host", "port", "db")}
+        login["credential_provider"] = conf.get("redis_backend_credential_provider")
         return parse(url.split(";"), own, conf.redis_backend_use_ssl, login)
 
     @property
@@ -109,7 +110,11 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]  # Celery ships no ty
 
     @property
     def _ttl(self) -> int:
-        return min(max(0, math.ceil((self.expires or 0) * SECOND)), MAX_U32 * SECOND)
+        return _microseconds(self.expires)
+
+    @property
+    def _chord_ttl(self) -> int:
+        return _microseconds(getattr(self, "chord_expires", self.expires))  # Celery 5.7 adds `result_chord_expires`.
 
     def as_uri(self, include_password: bool = False) -> str:
         return "raftplug://" if self.url in (None, "raftplug://") else self._options.uri(include_password)
@@ -154,9 +159,12 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]  # Celery ships no ty
     def delete(self, key: bytes) -> None:
         self._broker.write({"op": "forget", "key": _name(key)})
 
-    def expire(self, key: bytes, value: Any) -> None:
-        """Only warn: the state machine cannot change a stored result's expiry."""
-        warn_once("calls", "backend.expire; to keep results for another time, set result_expires")
+    def expire(self, key: bytes, value: Any) -> bool:
+        """Let a stored result expire after `value` seconds.  Return whether there is such a result."""
+        if value is None:
+            raise InvalidArgument("expire needs a number of seconds or a timedelta, not None")
+        ttl = _microseconds(self.prepare_expires(value))
+        return bool(self._broker.propose({"op": "expire", "key": _name(key), "ttl": ttl}))
 
     def _store_result(
         self, task_id: str, result: Any, state: str, traceback: Any = None, request: Any = None, **_: Any
@@ -164,7 +172,9 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]  # Celery ships no ty
         """Store a task's result.  A success is stored as final, so a task that runs again cannot replace it."""
         meta = self._get_result_meta(result=result, state=state, traceback=traceback, request=request)
         data = self.encode(meta | {"task_id": bytes_to_str(task_id)})
-        self._write("set", self.get_key_for_task(task_id), data, final=state == states.SUCCESS)
+        expires = self.app.conf.get("result_failure_expires") if state == states.FAILURE else None
+        ttl = self._ttl if expires is None else _microseconds(self.prepare_expires(expires))
+        self._write("set", self.get_key_for_task(task_id), data, final=state == states.SUCCESS, ttl=ttl)
         return result
 
     # -- waiting ---------------------------------------------------------------------------------------------------
@@ -261,12 +271,13 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]  # Celery ships no ty
         if type(members) in (list, tuple) and _has_groups(members):
             # The header must last as long as the chord can.  The chord waits one lifetime for its first result, and
             # keeps that result for another.
-            self._save_header(self.app.GroupResult(*header_result_args), 2 * max(self._ttl, MIN_LIFETIME_US))
+            ttl = self._chord_ttl and 2 * max(self._chord_ttl, MIN_LIFETIME_US)
+            self._save_header(self.app.GroupResult(*header_result_args), ttl)
 
     def _save_header(self, header: Any, ttl: int) -> None:
-        """Save a `GroupResult` as Celery does, but for `ttl` microseconds, or forever if results never expire."""
+        """Save a `GroupResult` as Celery does, but for `ttl` microseconds, or forever if that is 0."""
         data = self.encode({"result": header.as_tuple()})
-        self._write("set", self.get_key_for_group(header.id), data, ttl=min(ttl, MAX_U32 * SECOND) if self._ttl else 0)
+        self._write("set", self.get_key_for_group(header.id), data, ttl=min(ttl, MAX_U32 * SECOND))
 
     def _open(self, group_id: str, body: Any) -> None:
         """Choose the key under which a chord's state is stored.
@@ -278,7 +289,7 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]  # Celery ships no ty
         key, token = _name(self.get_key_for_chord(group_id)), sendings.token_of(group_id)
         body.options.pop(_AGAIN, None)
         _here.keys.pop(group_id, None)
-        if not self._write("open", key, sending=token):
+        if not self._write("open", key, sending=token, ttl=self._chord_ttl):
             _here.keys[group_id] = _name(f"{key} {token}")
             body.options[_AGAIN] = [group_id, _here.keys[group_id]]
 
@@ -288,25 +299,34 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]  # Celery ships no ty
 
     def set_chord_size(self, group_id: str, chord_size: int) -> None:
         key = _here.keys.pop(group_id, None) or self._chord_key(group_id, worker.running())
-        self._write("resize", key, size=chord_size)
+        self._write("resize", key, size=chord_size, ttl=self._chord_ttl)
 
     def add_to_chord(self, chord_id: str, result: Any) -> None:
-        self._write("resize", self._chord_key(chord_id, worker.running()), add=1)
+        self._write("resize", self._chord_key(chord_id, worker.running()), add=1, ttl=self._chord_ttl)
 
     def _record_part(self, request: Any, state: str, result: Any) -> bool:
         """Record the result of one of a chord's tasks, only once.  Return whether the callback must be published."""
         if not (request.group and request.id):
             return False
         data = self.encode([request.group_index, request.id, state, self.encode_result(result, state)])
-        return bool(self._write("join", self._chord_key(request.group, request), data, member=_name(str(request.id))))
+        key = self._chord_key(request.group, request)
+        return bool(self._write("join", key, data, member=_name(str(request.id)), ttl=self._chord_ttl))
 
     def on_chord_part_return(self, request: Any, state: str, result: Any, **_: Any) -> None:
         """Record the result of one of a chord's tasks.  If the chord is now complete, publish its callback."""
-        if not self._record_part(request, state, result):
-            return
+        if self._record_part(request, state, result):
+            self._finish_chord(request)
+
+    def _finish_chord(self, request: Any, cause: Exception | None = None) -> None:
+        """Publish the callback of a complete chord, unless that was done before.  `request` is one of its tasks.
+
+        With a `cause`, fail the chord instead, without loading its results.
+        """
         broker, key = self._broker, self._chord_key(request.group, request)
         callback = self.app.signature(request.chord)
         try:
+            if cause is not None:
+                raise cause
             results = self._results_of(key, request.group)
         except Exception as error:
             _logger.exception("chord %s has failed: %r", request.group, error)
@@ -336,7 +356,7 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]  # Celery ships no ty
         if header is not None and _has_groups(header.results):
             # The header is now needed only if this task runs again.  Shorten its life before the callback is published,
             # because the application may delete it from then on.
-            self._save_header(header, max(self._ttl, FINISHED_LIFETIME_US))
+            self._save_header(header, self._ttl and max(self._ttl, FINISHED_LIFETIME_US))
         while (page := broker.read({"op": "members", "key": key, "first": first})) is not None:
             rows, first = page
             members += [parts.read(broker, name, rest) for name, *rest in rows]

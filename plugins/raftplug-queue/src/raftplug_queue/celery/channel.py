@@ -24,7 +24,6 @@ from raftplug_queue.celery.broker import Broker, broker_of
 from raftplug_queue.celery.declarations import Declaration, Declarations
 from raftplug_queue.celery.feed import Delivery, Feed, Start
 from raftplug_queue.celery.options import Options, warn_once
-from raftplug_queue.celery.requeues import Requeues
 from raftplug_queue.jobs import Jobs
 from raftplug_queue.machine.requests import MAX_U32, SECOND
 
@@ -33,6 +32,8 @@ _COUNTS: Final = {"messages_ready": "ready", "messages_unacknowledged": "reserve
 _BACKLOG: Final = 10_000  # The length limit of a temporary queue with a message TTL, such as an event monitor's.
 _DIRECT_SUFFIX: Final = ".dq2"  # Ends the name of the durable queue that `worker_direct` declares for each worker name.
 _DIRECT_EXPIRY_US: Final = 7 * 86_400 * SECOND
+TASK_QUEUES: Final[set[str]] = set()
+"""The `auto_delete` queues to which this process has sent Celery tasks.  Those tasks must outlive the process."""
 
 
 class Declared(NamedTuple):
@@ -78,7 +79,6 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu ships no types.
         self._was_empty = True
         self._options: Options = connection.options
         self._calls: deque[Callable[[], None]] = deque()
-        self._requeues = Requeues()
         self.before_pump: Callable[[], None] | None = None  # Can queue requests, which then share `pump`'s commit.
 
     @property
@@ -127,7 +127,8 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu ships no types.
         queue = queue or f"amq.gen-{uuid4()}"
         if not passive:
             auto_delete, arguments = bool(options.get("auto_delete")), options.get("arguments") or {}
-            is_temporary = bool(options.get("exclusive")) or (auto_delete and not options.get("durable"))
+            is_transient = bool(options.get("exclusive")) or (auto_delete and not options.get("durable"))
+            is_temporary = is_transient and queue not in TASK_QUEUES
             if not is_temporary and (ignored := arguments.keys() - {"x-max-priority", "x-expires"}):
                 warn_once("queue arguments", ", ".join(sorted(ignored)))
             limit = _BACKLOG if is_temporary and "x-message-ttl" in arguments else 0
@@ -181,8 +182,9 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu ships no types.
         # A temporary queue is tied to this process's lease, and is deleted with its messages when no lease holds it.
         # A durable queue with auto_delete is treated the same way if it is a broadcast (fanout) queue, or is bound only
         # to the default exchange, as a result queue is.  Other auto_delete queues, such as one for the tasks of a
-        # particular worker, keep their tasks after the lease ends.
-        if declared.is_temporary or (declared.auto_delete and (fields["kind"] == "fanout" or not exchange)):
+        # particular worker, keep their tasks after the lease ends.  So does a queue that this process sends tasks to.
+        is_for_listeners = (fields["kind"] == "fanout" or not exchange) and queue not in TASK_QUEUES
+        if declared.is_temporary or (declared.auto_delete and is_for_listeners):
             fields["lease"], more = broker.lease().id, {"limit": declared.limit}
         elif declared.auto_delete:
             fields |= {"lease": broker.lease().id, "keeps_jobs": True}
@@ -411,7 +413,6 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu ships no types.
             self._settle(tag, "bury")
             return None
         message.must_start = job.must_start
-        self._requeues.check(job, message.headers.get("task"))
         if no_ack:
             self.basic_ack(tag)
         elif job.must_start and not ("task" in message.headers and "celery.worker.consumer" in sys.modules):
@@ -426,8 +427,6 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu ships no types.
         self._settle(delivery_tag, "delete")
 
     def basic_reject(self, delivery_tag: str, requeue: bool = False) -> None:
-        if requeue:
-            self._requeues.count(int(delivery_tag.rpartition(".")[2]))
         self._settle(delivery_tag, "release" if requeue else "delete")
 
     def _settle(self, tag: str, op: str, **fields: Any) -> None:

@@ -44,7 +44,7 @@ class Place(NamedTuple):
     is_patient: bool
 
     def __repr__(self) -> str:
-        return f"<Place {self.group} at {', '.join(_without_secrets(str(url)) for url in self.urls)}>"
+        return f"<Place {self.group} at {', '.join(without_secrets(str(url)) for url in self.urls)}>"
 
 
 class Options(NamedTuple):
@@ -70,7 +70,7 @@ class Options(NamedTuple):
         Without `include_password`, omit the login and also the query string, which may contain a password.
         """
         first = str(self.place.urls[0])
-        return f"raftplug+{first if include_password else _without_secrets(first)}"
+        return f"raftplug+{first if include_password else without_secrets(first)}"
 
     def secrets(self) -> list[str]:
         """Return the passwords from the URLs and from the separate settings, both as written and percent-decoded."""
@@ -83,6 +83,7 @@ def options_of(connection: Any, overrides: Mapping[str, Any] | None = None) -> O
     """Return the options of a kombu connection.  `overrides` replaces some of its transport options."""
     provider = getattr(connection, "credential_provider", None)  # Older releases of kombu lack it.
     login = {"username": connection.userid, "password": connection.password, "credential_provider": provider}
+    login |= {"port": connection.port, "db": connection.virtual_host}
     given = {**connection.transport_options, **(overrides or {})}
     return parse(connection.alt or [connection.hostname], given, connection.ssl, login)
 
@@ -96,7 +97,7 @@ def parse(
         servers: the broker URLs.  The transport option `url` overrides them.
         given: the transport options.
         tls: the value of `broker_use_ssl` or `redis_backend_use_ssl`.
-        login: `username`, `password` and `credential_provider`, from the settings outside the URL.
+        login: `username`, `password`, `credential_provider`, `host`, `port` and `db`, as set outside the URL.
     """
     if "fail_fast" in given:  # Other unknown options only cause a warning.
         raise InvalidArgument(
@@ -142,7 +143,7 @@ def _choice(given: Mapping[str, Any], name: str, *choices: str) -> str:
     return str(value)
 
 
-def _without_secrets(url: str) -> str:
+def without_secrets(url: str) -> str:
     """Return a URL without its login and its query string, either of which may contain a password."""
     rest = url.partition("://")[2]
     place, _, query = rest.partition("?")

@@ -26,6 +26,9 @@ _TLS: Final = [name for name in inspect.signature(redis.SSLConnection).parameter
 _MISPLACED: Final = re.compile(r"[?&](group|prefix|key_file|ttl|attempts|confirm)=")
 _SOCKET: Final = re.compile(r"^(redis\+)?socket://")
 _LOGIN: Final = re.compile(r"^([^:]+://)([^/?#]*)@")
+_ONE_SERVER: Final = re.compile(
+    r"((?:rediss?|valkeys?|unix|sentinel)://(?:[^/?#]*@)?)(\[[^]]*\]|[^:/?@]*)(:\d+)?(/[^?]*)?(\?.*)?"
+)
 _ONLY_FOR_KOMBU: Final = ("heartbeat", "connect_timeout", "login_method", "insist")
 _PROVIDER: Final = "credential_provider"
 
@@ -92,7 +95,7 @@ def translate(servers: Any, given: Mapping[str, Any], tls: Any, login: Mapping[s
         servers: one server, or a list of servers.
         given: the transport options.
         tls: the value of `broker_use_ssl` or `redis_backend_use_ssl`.
-        login: `username`, `password` and `credential_provider`, from the settings outside the URL.
+        login: `username`, `password`, `credential_provider`, `host`, `port` and `db`, as set outside the URL.
     """
     if not isinstance(servers, str | list | tuple):
         return (servers,)
@@ -103,6 +106,7 @@ def translate(servers: Any, given: Mapping[str, Any], tls: Any, login: Mapping[s
         raise InvalidArgument("set broker_url to raftplug+ and the nodes' URL, such as raftplug+redis://host:6379")
     if misplaced := next(filter(None, (_MISPLACED.search(each) for each in found if isinstance(each, str))), None):
         raise InvalidArgument(f"{misplaced[1]} belongs in broker_transport_options, not in the URL")
+    found = [_located(each, login) if _is_redis(each) else each for each in found]
     for_sentinels = {}
     if urls.scheme_of(found[0]) == "sentinel":
         found = [_sentinel(found, given)]
@@ -155,6 +159,23 @@ def _normalized(url: str) -> str:
 def _encoded_login(found: re.Match[str]) -> str:
     parts = [quote(unquote_to_bytes(part), "!$&'()*+,=") for part in found[2].split(":", 1)]
     return f"{found[1]}{':'.join(parts)}@"
+
+
+def _located(url: str, login: Mapping[str, Any]) -> str:
+    """Add the host, port and database from Celery's separate settings to a Redis URL that lacks them."""
+    if not (match := _ONE_SERVER.fullmatch(url)):
+        return url
+    start, host, port, path, query = match.groups("")
+    database = str(login.get("db") or "").strip("/")
+    if database and not database.isdecimal():
+        raise InvalidArgument(f"broker_vhost or redis_db must be the number of the nodes' database, not {database!r}")
+    if "db" in dict(parse_qsl(query[1:])):
+        database = ""
+    if start.startswith("unix"):
+        return _with_options(url, {"db": database} if database else {})
+    port = port or (f":{login['port']}" if login.get("port") else "")
+    path = f"/{database}" if database and path in ("", "/") else path
+    return f"{start}{host or login.get('host') or ''}{port}{path}{query}"
 
 
 def _completed(url: str, tls: dict[str, Any], login: Mapping[str, Any], for_sentinels: dict[str, Any]) -> Any:

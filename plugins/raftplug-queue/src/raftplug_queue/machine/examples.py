@@ -81,6 +81,8 @@ def transition(queue: QueueState, random: Random) -> dict[str, Any]:
     if queue.agreed > 3:
         requests["bind"] |= {"if_empty": pick((True, False))}
         requests["send"] = {"requests": [{"op": "put", **requests["put"]}], "sender": pick((1, 2)), "number": id}
+    if queue.agreed > 4:
+        requests["expire"] = {"key": pick("klp"), "ttl": delay}
     # Pick these operations more often, since they create the jobs, reservations and leases that the others act on.
     frequent = ["put", "reserve", "reserve", "grant"] * 3
     op = pick([*requests, *frequent])

@@ -54,9 +54,15 @@ MAX_TUBES: Final = 10_000
 _SPARE_NAMES: Final = 10_000  # Extra tubes and bindings allowed for running tasks and for worker control messages.
 _MAX_WORK: Final = 900  # About how many jobs one entry may move.  A tick or the caller's next request does the rest.
 _RESULT_BYTES: Final = 1 << 20  # An entry stops reserving jobs once its result has reached this size.
+_TRIES_IN_PLACE: Final = 5  # A kombu message that is requeued after this many deliveries goes to the end of its tube.
 _NO_ID: Final = 0  # The id of a job until `_insert` stores it.
 _REFUSALS: Final = (ValueError, QuotaExceeded, Draining, LeaseExpired)
 _SAVED_COUNTERS: Final = ("last_id", "total", "timeouts", "burials", "is_draining", "wall_offset")
+
+
+def _is_message(job: Record) -> bool:
+    """Return whether a reserved job was delivered to kombu, whose reservations alone have no time to run."""
+    return not job.until
 
 
 class WorkQueue(QueueState, StateMachine):
@@ -69,7 +75,7 @@ class WorkQueue(QueueState, StateMachine):
 
     stable_transitions = True
     _guards_state = True  # No application code has its state, so it is saved even after the program has ended.
-    version = 4
+    version = 5
 
     def __init__(self) -> None:
         self._clear()
@@ -397,6 +403,17 @@ class WorkQueue(QueueState, StateMachine):
         self._require_bytes(at, values.cost(key, data), room)
         self.values.set(at, key, data, staged or "", ttl, final)
 
+    def _on_expire(self, at: ApplyContext, key: str, ttl: int) -> bool:
+        """Let a task's result expire after `ttl` microseconds.  Return whether there is such a result."""
+        value = self.values.get(key)
+        if value is None or type(value.note) is not bool:
+            return False
+        if ttl:
+            self.values.put(key, value._replace(until=at.time_us + ttl))
+        else:
+            self.values.pop(key)
+        return True
+
     def _on_forget(self, at: ApplyContext, key: str) -> None:
         """Delete a task's result, or the uploaded parts of a large body if no job uses them."""
         value = self.values.get(key)
@@ -601,8 +618,25 @@ class WorkQueue(QueueState, StateMachine):
         job.delay = delay
         job.releases = (job.releases + 1) & MAX_U32
         until = at.time_us + delay if delay else 0
+        is_message = _is_message(job)
         self._end_reservation(job, until, unused)
+        if is_message and not unused:
+            self._make_way(job)
         return STATES[job.state]
+
+    def _make_way(self, job: Record) -> None:
+        """If a message keeps coming back, put it behind the others of its priority, so that it cannot block them.
+
+        Ready jobs are ordered by id, so it gets a new id.
+        """
+        if self.agreed < 5 or job.state != READY or job.tries < _TRIES_IN_PLACE:
+            return
+        self._leave_state(job)
+        self.store.remove(job)
+        self.last_id += 1
+        job.id = self.last_id
+        self.store.add(job)
+        self._enter_state(job, READY)
 
     def _on_bury(
         self, at: ApplyContext, id: int, lease: int, ticket: int, priority: int | None, hold_back: bool = False
@@ -760,9 +794,14 @@ class WorkQueue(QueueState, StateMachine):
         """
         lease = self.holders.ended[0]
         holder = self.holders.by_lease[lease]
+        messages: list[int] = []
         for ticket in heapq.nsmallest(_MAX_WORK, holder.jobs):
             if self._work < _MAX_WORK:
+                messages += [id for id in holder.jobs[ticket] if _is_message(self.store.at(id))]
                 self._on_cancel(at, lease, [ticket], unused=False)
+        # A task that kills its whole worker takes the prefetched ones with it.  Reverse them, so that those run first.
+        for id in reversed(messages):
+            self._make_way(self.store.at(id))
         if not holder.jobs:
             self._unpin(holder, heapq.nsmallest(_MAX_WORK, holder.pins))
             if not holder.pins:
