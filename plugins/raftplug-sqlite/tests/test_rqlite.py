@@ -372,3 +372,20 @@ def test_verbatim_turns_conversions_off_and_pragma_foreign_keys_makes_drop_table
 def test_service_url_with_an_unknown_option_is_refused(name):
     with pytest.raises(InvalidArgument, match=f"unknown option '{name}'"):
         service.check(f"rqlite://127.0.0.1:4001?{name}=false")
+
+
+@pytest.mark.parametrize("path", ["execute", "request", "execute?queue&wait"])
+def test_string_of_statements_stops_at_its_first_error_and_other_elements_run(port, path):
+    script = f"{insert(2)}; {insert(1)}; delete from t"
+    found = results(port, path, [insert(1), insert(1), insert(3), script, f"{insert(4)}; {insert(5)}", insert(6)])
+    errors = [True, True] if "queue" in path else [False, True, False, True, False, False]
+    assert ["error" in each for each in found] == errors
+    assert ids(port) == [1, 2, 3, 4, 5, 6]
+
+
+@pytest.mark.parametrize("row", [1, 2000], ids=["first page", "later page"])
+def test_infinity_fails_only_its_own_result(port, row):
+    queries = ["select -9e999", f"select iif(n = {row}, 9e999, n), v from ({MANY})", "select 1.5"]
+    small, large, last = results(port, "query", queries)
+    assert "infinite" in small["error"] and "infinite" in large["error"] and last["values"] == [[1.5]]
+    assert ("values" in large) == (row > 1)

@@ -32,6 +32,8 @@ def shaped(result: Json, options: Options) -> Json:
         return {"error": "attempt to change database via query operation"}
     if "error" in result:
         return {"error": result["message"]}
+    if result["columns"] and any(math.inf in row or -math.inf in row for row in result["rows"]):
+        return {"error": "the statement has run, but JSON cannot represent its infinite value: cast the value to text"}
     if result["columns"]:
         return _table(result["columns"], result["types"], result["rows"], options)
     return present(last_insert_id=result["rowid"], rows_affected=result["changes"])
@@ -63,7 +65,7 @@ def present(**fields: Any) -> Json:
 def _value(value: Any, as_array: bool) -> Any:
     if type(value) is bytes:
         return list(value) if as_array else base64.b64encode(value).decode()
-    return None if type(value) is float and not math.isfinite(value) else value
+    return value
 
 
 def encoded(found: Any, options: Options) -> str:
