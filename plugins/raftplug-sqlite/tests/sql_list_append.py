@@ -1,14 +1,14 @@
 """Checks a concurrent history of transactions on several keys, while nodes are killed and paused.
 
-python plugins/raftplug-sqlite/tests/sql_list_append.py [--seconds 60] [--seed 0] [LEVEL]...
+python plugins/raftplug-sqlite/tests/sql_list_append.py [--seconds 60] [--seed 0] [--locking 0.2] [LEVEL]...
 
 This is the list-append test of Kingsbury and Alvaro, "Elle: Inferring Isolation Anomalies from Experimental
 Observations" (2020).  Each key holds a list.  Transactions read lists, and append numbers that are unique.  A list
 therefore shows the order of its writes, and a read shows which writes came before it.  That gives a graph of
 dependencies between the transactions.  If the graph has a cycle, no serial order explains the history.
 
-Every level is judged as serializable, so READ COMMITTED must fail.  The seed chooses the operations and the faults, but
-the timing varies from run to run.
+Some reads are locking reads.  Every level is judged as serializable, so READ COMMITTED must fail unless all reads lock.
+The seed chooses the operations and the faults, but the timing varies from run to run.
 """
 
 import argparse
@@ -26,7 +26,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from raftplug_sqlite import CommitUnknown, connect
-from raftplug_sqlite.session import PATIENCE
+from raftplug_sqlite.session import FOR_UPDATE, PATIENCE
 
 from raftplug.testing import NodeProcesses
 
@@ -40,7 +40,9 @@ TRANSACTIONS_PER_KEY = 40  # After this many, a new key replaces the oldest, so 
 LONG_EVERY = 30  # One in this many transactions pauses for so long that a reader loses its turn.
 COMMITS_PER_FAULT = 40
 FAULTS = ("kill the leader", "pause the leader", "kill a node", "pause a node", "kill all nodes")
-READ = "select numbers from lists where key = ?"
+# The query returns a row even for a missing key, so that its locking form always locks.
+READ = "select coalesce(max(numbers), '') from lists where key = ?"
+LOCKING_SHARE = 0.2
 APPEND = "insert into lists values(?, ?) on conflict do update set numbers = numbers || ' ' || excluded.numbers"
 
 
@@ -136,8 +138,8 @@ def numbers_in(text):
     return tuple(map(int, text.split()))
 
 
-def transact(db, rng, keys, numbers, is_long):
-    """Run one random transaction, and return its record."""
+def transact(db, rng, keys, numbers, is_long, locking):
+    """Run one random transaction, and return its record.  `locking` is the share of reads that lock."""
     record = Transaction(is_long=is_long)
     count = rng.randint(2, 5)
     pause_at = rng.randrange(1, count) if record.is_long else None
@@ -148,8 +150,8 @@ def transact(db, rng, keys, numbers, is_long):
                 time.sleep(1.3 * PATIENCE)
             key = rng.choice(keys)
             if rng.random() < 0.6:
-                row = db.execute(READ, [key]).fetchone()
-                record.operations.append(("read", key, numbers_in(row[0] if row else "")))
+                [(text,)] = db.execute(READ + FOR_UPDATE * (rng.random() < locking), [key])
+                record.operations.append(("read", key, numbers_in(text)))
             else:
                 record.operations.append(("append", key, number := next(numbers)))
                 db.execute(APPEND, [key, str(number)])
@@ -161,13 +163,14 @@ def transact(db, rng, keys, numbers, is_long):
     return record
 
 
-def run_client(url, level, seed, serials, numbers, history, is_over):
+def run_client(url, level, locking, seed, serials, numbers, history, is_over):
     rng = random.Random(seed)
     with closing(connect(url, isolation_level=level)) as db:
         while not is_over.is_set():
             serial = next(serials)
             oldest = serial // TRANSACTIONS_PER_KEY
-            history.append(transact(db, rng, range(oldest, oldest + ACTIVE_KEYS), numbers, serial % LONG_EVERY == 0))
+            keys = range(oldest, oldest + ACTIVE_KEYS)
+            history.append(transact(db, rng, keys, numbers, serial % LONG_EVERY == 0, locking))
 
 
 def disturb(cluster, fault, rng):
@@ -184,7 +187,7 @@ def disturb(cluster, fault, rng):
     cluster.wait_for(*ids)
 
 
-def run(level, seconds, seed=0):
+def run(level, seconds, seed=0, locking=LOCKING_SHARE):
     """Record a history with every kind of fault, for at least `seconds`.  Return its anomalies and some counts."""
     rng, history, is_over = random.Random(seed), [], threading.Event()
 
@@ -199,7 +202,7 @@ def run(level, seconds, seed=0):
         db = cluster.enter_context(closing(connect(cluster.url, autocommit=True)))
         db.execute("create table lists(key integer primary key, numbers text)")
         shared = (itertools.count(), itertools.count(1), history, is_over)
-        clients = [pool.submit(run_client, cluster.url, level, rng.random(), *shared) for _ in range(CLIENTS)]
+        clients = [pool.submit(run_client, cluster.url, level, locking, rng.random(), *shared) for _ in range(CLIENTS)]
         end = time.monotonic() + seconds
         try:
             for faults, fault in enumerate(itertools.cycle(FAULTS)):
@@ -213,6 +216,7 @@ def run(level, seconds, seed=0):
             client.result()
         db.execute("begin immediate")  # Wait for a commit whose outcome is unknown.
         final = {key: numbers_in(text) for key, text in db.execute("select key, numbers from lists")}
+        db.rollback()  # `close` would wait for its timeout, since the restarted nodes are stopped first.
     counts = Counter((each.outcome for each in history), faults=faults, long=sum(each.is_long for each in history))
     return anomalies(history, final), counts
 
@@ -222,10 +226,11 @@ def main():
     parser.add_argument("levels", nargs="*", default=["SERIALIZABLE", "SNAPSHOT"], metavar="LEVEL")
     parser.add_argument("--seconds", type=float, default=60, help="for each level")
     parser.add_argument("--seed", type=int, default=0)
+    parser.add_argument("--locking", type=float, default=LOCKING_SHARE, help="the share of reads that lock")
     options = parser.parse_args()
     has_failed = False
     for level in options.levels:
-        found, counts = run(level, options.seconds, options.seed)
+        found, counts = run(level, options.seconds, options.seed, options.locking)
         print(f"{level}, seed {options.seed}: {len(found)} anomalies, {dict(counts)}", *found[:10], sep="\n")
         has_failed |= bool(found)
     return has_failed

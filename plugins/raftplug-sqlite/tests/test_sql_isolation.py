@@ -1,38 +1,22 @@
-"""Each way of choosing an isolation level gives that level, or a stronger one together with a warning.
+"""Each way of choosing an isolation level gives that level, and a locking read keeps other writers out.
 
 `level_of` finds a transaction's real level from its behavior beside another connection's write.
 """
 
 import asyncio
 import itertools
-import logging
 import subprocess
 import sys
 
 import pytest
 import sqlalchemy as sa
-from raftplug_sqlite import TransactionEnded, mistakes, session
+from raftplug_sqlite import TransactionEnded, session
 from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.orm import Session
 
 LEVELS = ["SERIALIZABLE", "SNAPSHOT", "READ COMMITTED"]
-LOCKS_NOTHING, IS_LATE = "with_for_update() locks nothing", "create_engine(isolation_level="
 TABLE = sa.table("t", sa.column("a"))
 LOCKING_READ = sa.select(TABLE).with_for_update()
-
-
-@pytest.fixture
-def warnings(caplog):
-    """Return a function that returns the warnings since its last call, and lets each be logged again."""
-
-    def take():
-        found = [each.getMessage() for each in caplog.records if each.name == "raftplug.sqlite"]
-        caplog.clear()
-        mistakes.warn_once.cache_clear()
-        return found
-
-    take()
-    return take
 
 
 @pytest.fixture
@@ -74,9 +58,7 @@ def level_of_connection(level_of):
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("opened", ["", "SNAPSHOT", "READ COMMITTED", None])
 @pytest.mark.parametrize("chosen", [[], *([each] for each in LEVELS), ["SERIALIZABLE", None]], ids=str)
-def test_assigning_a_saved_isolation_level_restores_that_level_or_a_stronger_one(
-    open_one, level_of_connection, opened, chosen
-):
+def test_assigning_a_saved_isolation_level_restores_that_level(open_one, level_of_connection, opened, chosen):
     def connection():
         db = open_one(isolation_level=opened)
         for level in chosen:
@@ -91,51 +73,16 @@ def test_assigning_a_saved_isolation_level_restores_that_level_or_a_stronger_one
             db.isolation_level = level
         db.isolation_level = saved
         assert db.isolation_level == saved
-        assert level_of_connection(db) in (before, "SERIALIZABLE"), meanwhile
+        assert level_of_connection(db) == before, meanwhile
 
 
-def test_an_empty_level_ends_read_committed_only_if_that_was_assigned_as_a_level(open_one, level_of_connection):
-    assigned, changed = open_one(), open_one()
-    assigned.isolation_level, changed.serializable = "READ COMMITTED", False
-    for db in (assigned, changed, open_one(isolation_level="READ COMMITTED"), open_one(serializable=False)):
-        db.isolation_level = ""
-        assert level_of_connection(db) == ("SERIALIZABLE" if db is assigned else "READ COMMITTED")
-
-
-@pytest.mark.parametrize("mode", ["DEFERRED", "IMMEDIATE", "EXCLUSIVE"])
-def test_a_transaction_mode_of_sqlite3_keeps_read_committed(open_one, level_of_connection, mode):
-    db = open_one()
-    db.isolation_level = "READ COMMITTED"
-    db.isolation_level = mode
-    assert level_of_connection(db) == "READ COMMITTED"
-
-
-def test_leaving_autocommit_keeps_the_attribute_serializable_false(open_one, level_of_connection):
-    db = open_one()
-    db.serializable = False
-    db.isolation_level = None
-    db.isolation_level = ""
-    assert level_of_connection(db) == "READ COMMITTED"
-
-
-@pytest.mark.parametrize("meanwhile", [None, "SNAPSHOT", "SERIALIZABLE"])
-def test_a_saved_read_committed_is_restored_unless_serializable_was_chosen(open_one, level_of_connection, meanwhile):
-    """A polling loop needs READ COMMITTED back.  But a connection that was made serializable must lose no update."""
-    db = open_one()
-    db.isolation_level = "READ COMMITTED"
-    saved, db.isolation_level = db.isolation_level, meanwhile
-    db.isolation_level = saved
-    assert level_of_connection(db) == ("SERIALIZABLE" if meanwhile == "SERIALIZABLE" else "READ COMMITTED")
-
-
-@pytest.mark.parametrize("opened", ["SERIALIZABLE", "READ COMMITTED"])
-@pytest.mark.parametrize("level", ["SERIALIZABLE", "READ COMMITTED"])
-def test_begin_accepts_the_value_of_isolation_level_and_is_serializable(open_one, level_of_connection, opened, level):
-    db = open_one(isolation_level=opened)
-    db.isolation_level = level
-    assert db.isolation_level == ""
-    db.execute(f"BEGIN {db.isolation_level}")
-    assert level_of_connection(db) == "SERIALIZABLE"
+@pytest.mark.parametrize("value", ["", "IMMEDIATE"])
+def test_a_value_of_sqlite3_returns_to_the_level_of_connect(open_one, level_of_connection, value):
+    for options in ({}, {"isolation_level": "READ COMMITTED"}, {"serializable": False}):
+        db = open_one(**options)
+        db.isolation_level = "SNAPSHOT"
+        db.isolation_level = value
+        assert level_of_connection(db) == ("READ COMMITTED" if options else "SERIALIZABLE")
 
 
 # -- SQLAlchemy --------------------------------------------------------------------------------------------------------
@@ -168,7 +115,7 @@ def run_a_query(connection, *_):
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("way", ["engine options", "connection options", "create_engine", "url", "connect_args"])
 @pytest.mark.parametrize("hook", ["pre_ping", "connect", "checkout", None])
-def test_sqlalchemy_gives_the_chosen_level_or_warns(with_engine, level_of, warnings, way, hook):
+def test_sqlalchemy_gives_the_chosen_level(with_engine, level_of, way, hook):
     def check(engine):
         if hook in ("connect", "checkout"):
             sa.event.listen(engine, hook, run_a_query)
@@ -182,7 +129,8 @@ def test_sqlalchemy_gives_the_chosen_level_or_warns(with_engine, level_of, warni
                 db.rollback()
         return found
 
-    for level, read in itertools.product(LEVELS, [sa.select(TABLE), LOCKING_READ]):
+    read = sa.select(TABLE)
+    for level in LEVELS:
         chosen = {"isolation_level": level}
         options = {
             "create_engine": chosen,
@@ -191,103 +139,73 @@ def test_sqlalchemy_gives_the_chosen_level_or_warns(with_engine, level_of, warni
         }.get(way, {})
         pool = sa.NullPool if hook == "connect" else None
         found = with_engine(check, pool_pre_ping=hook == "pre_ping", poolclass=pool, **options)
-        is_late = bool(hook) and way.endswith("options") and level != "SERIALIZABLE"
-        assert found == ["SERIALIZABLE" if is_late else level, level]
-        expected = [IS_LATE] * is_late + [LOCKS_NOTHING] * (level == "READ COMMITTED" and read is LOCKING_READ)
-        for part, text in zip(expected, warnings(), strict=True):
-            assert part in text
-
-
-@pytest.mark.parametrize(
-    ("opened", "chosen", "warns"),
-    [
-        ("SNAPSHOT", "SERIALIZABLE", True),
-        ("SNAPSHOT", "SNAPSHOT", False),
-        ("SERIALIZABLE", "AUTOCOMMIT", False),
-        ("READ COMMITTED", "SNAPSHOT", True),
-        ("READ COMMITTED", "SERIALIZABLE", False),
-        ("READ COMMITTED", "READ COMMITTED", False),
-    ],
-)
-def test_a_late_level_is_warned_of_only_if_it_would_have_changed_the_transaction(
-    with_engine, warnings, opened, chosen, warns
-):
-    def work(engine):
-        sa.event.listen(engine, "checkout", lambda connection, *_: connection.execute("begin"))
-        for _ in range(2):
-            engine.execution_options(isolation_level=chosen).connect().close()
-
-    with_engine(work, isolation_level=opened)
-    assert [IS_LATE in each for each in warnings()] == [True] * warns
+        assert found == [level, level]
 
 
 LOCKING_READS = {
     "no_parameters": lambda db: db.execute(LOCKING_READ, execution_options={"no_parameters": True}),
     "subquery": lambda db: db.execute(sa.select(LOCKING_READ.subquery())),
+    "cte": lambda db: db.execute(sa.select(LOCKING_READ.cte())),
+    "shared": lambda db: db.execute(sa.select(TABLE).limit(1).with_for_update(read=True, nowait=True, of=TABLE)),
     "session": lambda db: Session(db).execute(LOCKING_READ),
     "streamed": lambda db: db.execute(LOCKING_READ, execution_options={"stream_results": True}).all(),
 }
 
 
-@pytest.mark.parametrize("form", LOCKING_READS)
-def test_each_form_of_with_for_update_warns_once_at_read_committed(with_engine, warnings, form):
-    def work(engine):
-        for _ in ("compiled", "cached"):
-            with engine.connect() as db:
-                LOCKING_READS[form](db)
-                LOCKING_READS[form](db)
-            assert [LOCKS_NOTHING in each for each in warnings()] == [True]
-
-    with_engine(work, isolation_level="READ COMMITTED")
-
-
-def test_with_for_update_does_not_warn_in_or_after_a_write_or_with_autocommit(with_engine, warnings):
-    def work(engine):
-        with engine.begin() as db:
-            db.execute(TABLE.update().values(a=2).where(TABLE.c.a.in_(LOCKING_READ)))
-            assert db.scalar(LOCKING_READ) == 2
-        with engine.connect() as db:
-            db.connection.dbapi_connection.autocommit = True
-            assert db.scalar(LOCKING_READ) == 2
-
-    with_engine(work, isolation_level="READ COMMITTED")
-    assert warnings() == []
-
-
-def test_a_logging_filter_that_raises_fails_no_statement(with_engine, warnings, monkeypatch):
-    def work(engine):
-        engine.connect().close()
-        with engine.execution_options(isolation_level="READ COMMITTED").connect() as db:
-            db.begin().rollback()
-            return db.scalar(LOCKING_READ)
-
-    monkeypatch.setattr(logging.getLogger("raftplug.sqlite"), "filters", [lambda _: 1 / 0])
-    assert with_engine(work, pool_pre_ping=True) == 1
+def is_locked(three):
+    """Return whether a transaction has the turn, and will not yield it."""
+    patience = lambda machine: [each.patience for each in machine._turns.tickets.values()]  # noqa: E731
+    return three.nodes[three.client.status()["leader"]].read(patience) == [0]
 
 
 @pytest.mark.parametrize("level", LEVELS)
-def test_a_listener_that_sends_begin_overrides_read_committed(with_engine, level_of, warnings, level):
+@pytest.mark.parametrize("form", LOCKING_READS)
+def test_each_form_of_with_for_update_keeps_the_turn(three, with_engine, form, level):
+    def work(engine):
+        for has_read in (False, True):
+            with engine.connect() as db:
+                if has_read:
+                    db.execute(sa.select(TABLE))
+                LOCKING_READS[form](db)
+                assert is_locked(three)
+            assert not is_locked(three)
+
+    with_engine(work, isolation_level=level)
+
+
+@pytest.mark.parametrize("level", [*LEVELS, "AUTOCOMMIT"])
+def test_with_for_update_locks_nothing_without_rows_or_with_autocommit(three, with_engine, level):
+    def work(engine):
+        with engine.connect() as db:
+            db.execute(LOCKING_READ.where(TABLE.c.a == (1 if level == "AUTOCOMMIT" else 2)))
+            assert not is_locked(three)
+
+    with_engine(work, isolation_level=level)
+
+
+@pytest.mark.parametrize("level", LEVELS)
+def test_a_listener_that_sends_begin_overrides_read_committed(with_engine, level_of, level):
     def work(engine):
         sa.event.listen(engine, "connect", lambda connection, _: setattr(connection, "isolation_level", None))
         sa.event.listen(engine, "begin", lambda db: db.exec_driver_sql("BEGIN"))
         with engine.connect() as db:
-            return level_of(lambda: db.execute(LOCKING_READ), lambda: db.execute(TABLE.update().values(a=0)))
+            return level_of(lambda: db.execute(sa.select(TABLE)), lambda: db.execute(TABLE.update().values(a=0)))
 
     assert with_engine(work, isolation_level=level) == "SERIALIZABLE"
-    assert warnings() == []
 
 
 # -- Django ------------------------------------------------------------------------------------------------------------
 
 DJANGO = """
-import itertools, logging
+import itertools
 from contextlib import nullcontext
 
 import django
+import pytest
 from django.conf import settings
 from django.db import OperationalError, connections, models, transaction
 from django.db.backends.signals import connection_created
-from raftplug_sqlite import connect, mistakes, session
+from raftplug_sqlite import connect, session
 from raftplug_sqlite.machine import Machine
 from raftplug import Node
 
@@ -315,8 +233,7 @@ databases = {str(number): database(*each) for number, each in enumerate(CASES)}
 settings.configure(DATABASES={"default": database(*CASES[0]), **databases})
 django.setup()
 connection_created.connect(listener)
-session.PATIENCE, warnings = 0.01, []
-logging.getLogger("raftplug.sqlite").addFilter(lambda record: warnings.append(record.getMessage()))
+session.PATIENCE = 0.01
 
 class Row(models.Model):
     a = models.IntegerField()
@@ -350,21 +267,23 @@ with Node("n1", peers=["n1"], url="memory://shop", state_machine=Machine, data_d
         connections[alias].ensure_connection()
         connections[alias].close_if_unusable_or_obsolete()  # As at the start of a request.
         found = level_of(alias, transaction.atomic(alias), is_locking)
-        if autocommit:
+        if is_locking:
+            assert found == "IMMEDIATE", (case, found)
+        elif autocommit:
             deferred = "SNAPSHOT" if level == "SNAPSHOT" else "SERIALIZABLE"
             assert found == (deferred if "transaction_mode" in mode else "IMMEDIATE"), (case, found)
-        assert found != "READ COMMITTED" and not warnings, (case, found, warnings)
+        assert found != "READ COMMITTED", (case, found)
         if not autocommit:
-            assert level_of(alias, nullcontext(), is_locking) == level, case
-            expected = [True] * (is_locking and level == "READ COMMITTED")
-            assert ["select_for_update() locks nothing" in each for each in warnings] == expected, case
-            warnings.clear()
-            mistakes.warn_once.cache_clear()
+            assert level_of(alias, nullcontext(), is_locking) == ("IMMEDIATE" if is_locking else level), case
+    locked = Row.objects.select_for_update()
+    for rows in (locked, Row.objects.filter(pk__in=locked)):
+        with pytest.raises(transaction.TransactionManagementError, match="inside atomic"):
+            rows.get()
     other.close()
 """
 
 
 @pytest.mark.slow
 @pytest.mark.process
-def test_django_atomic_is_serializable_at_every_level_and_select_for_update_outside_it_warns(tmp_path):
+def test_django_atomic_is_serializable_at_every_level_and_select_for_update_keeps_the_turn(tmp_path):
     subprocess.run([sys.executable, "-c", DJANGO], cwd=tmp_path, check=True)

@@ -66,9 +66,9 @@ def test_the_checker_accepts_either_result_of_an_unknown_commit():
 
 @pytest.mark.slow
 @pytest.mark.process
-@pytest.mark.parametrize("level", ["", "SNAPSHOT"], ids=["default", "SNAPSHOT"])
-def test_concurrent_transactions_are_serializable_while_nodes_are_killed_and_paused(level):
-    found, counts = run(level, seconds=0)
+@pytest.mark.parametrize(("level", "locking"), [("SERIALIZABLE", 0.2), ("SNAPSHOT", 0.2), ("READ COMMITTED", 1)])
+def test_concurrent_transactions_are_serializable_while_nodes_are_killed_and_paused(level, locking):
+    found, counts = run(level, seconds=0, locking=locking)
     assert found == []
     assert counts["committed"] > 200 and counts["long"] > 0
 
@@ -76,5 +76,5 @@ def test_concurrent_transactions_are_serializable_while_nodes_are_killed_and_pau
 @pytest.mark.slow
 @pytest.mark.process
 def test_the_check_finds_a_cycle_at_read_committed():
-    [found], _ = run("READ COMMITTED", seconds=0)
+    [found], _ = run("READ COMMITTED", seconds=0, locking=0)
     assert found.startswith("cycle")

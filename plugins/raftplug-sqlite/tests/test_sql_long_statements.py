@@ -280,7 +280,7 @@ def test_queuing_again_does_not_restart_the_timeout(open_one, slow, start, monke
 
     def take_behind_the_blocker(*arguments):
         if requests:
-            blocker.execute("begin immediate")
+            start(blocker.execute, "begin immediate").result()  # Behind its own thread, `db` would not wait at all.
             if is_running:
                 slow.seconds, count = 60, len(slow.runs)
                 requests.append(start(blocker.execute, INCREMENT + SLOW))

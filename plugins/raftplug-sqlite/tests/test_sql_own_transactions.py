@@ -1,25 +1,31 @@
-"""A read that waits for a write transaction logs a warning only if its own thread or task has that transaction open."""
+"""A statement waits for a write transaction, unless its own thread or task has that transaction open."""
 
 import asyncio
+import sqlite3
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
 import pytest
 import sqlalchemy as sa
-from raftplug_sqlite import connect, mistakes, session
+from raftplug_sqlite import connect, session
 from sqlalchemy.ext.asyncio import create_async_engine
 
+from raftplug import was_executed
 from raftplug.testing import ThreeNodes
+from support.waiting import wait_until
 
 WRITE = "insert into t values(2)"
 
 
 @pytest.fixture
-def warnings(monkeypatch, caplog):
-    """Shorten a read's wait, and return a function that counts the warnings about it."""
+def skips(monkeypatch):
+    """Shorten a read's wait, and return a function that tells whether any read has skipped it."""
     monkeypatch.setattr(session, "_READER_WAITS_S", 0.2)
-    mistakes.warn_once.cache_clear()
-    return lambda: sum("same thread or task" in message for message in caplog.messages)
+    answers, original = [], session.Session._is_behind_own_writer
+    monkeypatch.setattr(
+        session.Session, "_is_behind_own_writer", lambda db: answers.append(original(db)) or answers[-1]
+    )
+    return lambda: any(answers)
 
 
 def read(db):
@@ -33,44 +39,44 @@ def in_other_thread(function, *arguments):
 
 
 @pytest.mark.parametrize("statements", [[WRITE], ["begin immediate"], ["select a from t", WRITE]], ids=" and ".join)
-def test_reads_behind_a_transaction_of_their_own_thread_log_one_warning(open_one, warnings, statements):
+def test_reads_behind_a_transaction_of_their_own_thread_do_not_wait(open_one, skips, statements):
     writer, reader = open_one(), open_one()
     for sql in statements:
         writer.execute(sql).fetchall()
     read(reader)
     read(reader)
-    assert warnings() == 1
+    assert skips()
 
 
-def test_read_behind_another_thread_logs_nothing_although_its_thread_has_used_that_connection(open_one, warnings):
+def test_read_behind_another_thread_waits_although_its_thread_has_used_that_connection(open_one, skips):
     pooled, reader = open_one(check_same_thread=False), open_one()
     pooled.execute(WRITE)
     pooled.rollback()
     in_other_thread(pooled.execute, WRITE)
     read(reader)
-    assert warnings() == 0
+    assert not skips()
 
 
-def test_read_behind_another_thread_logs_nothing_although_its_thread_has_a_snapshot_open(open_one, warnings):
+def test_read_behind_another_thread_waits_although_its_thread_has_a_snapshot_open(open_one, skips):
     viewer, writer = open_one(isolation_level="SNAPSHOT"), open_one(check_same_thread=False)
     viewer.execute("select a from t").fetchall()
     in_other_thread(writer.execute, WRITE)
     read(open_one())
-    assert warnings() == 0
+    assert not skips()
 
 
 @pytest.mark.parametrize("is_own", [True, False])
-def test_transaction_in_another_cluster_neither_causes_nor_hides_the_warning(open_one, warnings, is_own):
+def test_transaction_in_another_cluster_does_not_matter(open_one, skips, is_own):
     writer, reader = open_one(check_same_thread=False), open_one()
     writer.execute(WRITE) if is_own else in_other_thread(writer.execute, WRITE)
     with ThreeNodes("sqlite") as others, closing(connect(others.client)) as elsewhere:
         elsewhere.execute("begin immediate")
         read(reader)
-    assert warnings() == is_own
+    assert skips() == is_own
 
 
 @pytest.mark.parametrize("is_same_task", [True, False])
-def test_read_behind_a_task_warns_only_in_that_task_and_not_in_its_child(three, open_one, warnings, is_same_task):
+def test_read_behind_a_task_skips_the_wait_only_in_that_task_and_not_in_its_child(three, open_one, skips, is_same_task):
     engine = create_async_engine("sqlite+raftplug://", connect_args={"url": three.client})
 
     async def read():
@@ -84,4 +90,44 @@ def test_read_behind_a_task_warns_only_in_that_task_and_not_in_its_child(three, 
         await engine.dispose()
 
     asyncio.run(write())
-    assert warnings() == is_same_task
+    assert skips() == is_same_task
+
+
+@pytest.mark.parametrize("options", [{}, {"autocommit": True}, {"isolation_level": "SNAPSHOT"}], ids=str)
+@pytest.mark.parametrize(
+    "statements",
+    [
+        [WRITE],
+        ["begin immediate"],
+        ["create table c(a)"],
+        ["select a from t", WRITE],
+        ["begin", "select 1 /* FOR UPDATE */"],
+    ],
+    ids=" and ".join,
+)
+def test_write_behind_a_transaction_of_its_own_thread_fails_at_once(three, open_one, options, statements):
+    writer, second = open_one(), open_one(**options)
+    writer.execute("insert into t values(3)")
+    for sql in statements[:-1]:
+        second.execute(sql)
+    with pytest.raises(sqlite3.OperationalError, match="database is locked: this thread") as caught:
+        second.execute(statements[-1])
+    assert was_executed(caught.value) is False
+    wait_until(lambda: len(three.client.read({"op": "transactions"})) == 1, "the second ticket is released")
+    writer.commit()
+    second.rollback()
+    assert second.execute("select a from t order by a").fetchall() == [(1,), (3,)]
+
+
+def test_write_waits_for_a_transaction_that_its_thread_has_passed_on(three, open_one):
+    def commit_once_awaited():
+        wait_until(lambda: len(three.client.read({"op": "transactions"})) == 2, "the second write waits")
+        passed_on.commit()
+
+    passed_on = open_one()
+    passed_on.execute(WRITE)
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(passed_on.execute, "select 1").result()
+        committed = pool.submit(commit_once_awaited)
+        assert open_one().execute("delete from t").rowcount == 2
+        committed.result()

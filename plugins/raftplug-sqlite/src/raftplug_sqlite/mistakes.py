@@ -1,9 +1,8 @@
-"""Warns about arguments and schemas that are accepted, but are unlikely to work as their author expects."""
+"""Warns if a loaded schema uses the node's time zone, which statements cannot evaluate."""
 
 import logging
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from functools import lru_cache
 from typing import Any, Final
 
 from raftplug_sqlite.dates import FIRST_MODIFIER, is_zone
@@ -16,12 +15,6 @@ ZONE_CANDIDATES: Final = (
 _MAX_NAMES: Final = 20
 
 _logger = logging.getLogger("raftplug.sqlite")
-
-
-@lru_cache(100)
-def warn_once(text: str) -> None:
-    """Log a warning only once, because a program repeats its mistake with each connection or statement."""
-    _logger.warning("%s", text)
 
 
 def warn_of_time_zones(schema: Iterable[Sequence[Any]]) -> None:

@@ -1,4 +1,4 @@
-"""Remembers which transactions the current thread or asyncio task has begun, to explain a read that waits for one."""
+"""Remembers which transactions the current thread or asyncio task is using, so that it does not wait for itself."""
 
 from __future__ import annotations
 
@@ -13,13 +13,14 @@ from weakref import ref
 
 class _HasTicket(Protocol):
     _ticket: int
+    _last_use: object
 
 
 _Session = TypeVar("_Session", bound=_HasTicket)
 
 
-class _Begun(NamedTuple, Generic[_Session]):
-    """A transaction, and the `_caller` that has begun it."""
+class _Use(NamedTuple, Generic[_Session]):
+    """A transaction, and the `_caller` that has run a statement in it."""
 
     session: ref[_Session]
     ticket: int
@@ -29,24 +30,31 @@ class _Begun(NamedTuple, Generic[_Session]):
 class OwnTransactions(Generic[_Session]):
     """The open transactions of each thread, greenlet and task.
 
-    A transaction is identified by its ticket, because a pool may have passed the session on to other code since.
+    A transaction belongs to the caller of its latest statement.  It is identified by its ticket, because a pool may
+    have passed the session on to other code since.
     """
 
     def __init__(self) -> None:
-        self._begun: ContextVar[tuple[_Begun[_Session], ...]] = ContextVar("raftplug_transactions", default=())
+        self._uses: ContextVar[tuple[_Use[_Session], ...]] = ContextVar("raftplug_transactions", default=())
 
-    def add(self, session: _Session) -> None:
-        """Record that the caller has just got the session's current ticket."""
-        others = [_Begun(ref(each), each._ticket, _caller()) for each in self]
-        self._begun.set((*others, _Begun(ref(session), session._ticket, _caller())))
+    def note_use(self, session: _Session) -> None:
+        """Record that the caller runs a statement in the session's transaction, if that has a ticket."""
+        if session._ticket:
+            session._last_use = use = _Use(ref(session), session._ticket, _caller())
+            self._uses.set((*filter(_is_current, self._uses.get()), use))
 
     def __iter__(self) -> Iterator[_Session]:
-        """Yield the sessions whose open transactions the caller has begun."""
-        for begun in self._begun.get():
-            session = begun.session()
+        """Yield the sessions whose open transactions belong to the caller."""
+        for use in self._uses.get():
+            session = use.session()
             # A new task inherits its parent's context, but the parent does not necessarily wait for it.
-            if session is not None and session._ticket == begun.ticket and begun.caller == _caller():
+            if session is not None and _is_current(use) and use.caller == _caller():
                 yield session
+
+
+def _is_current(use: _Use[_Session]) -> bool:
+    session = use.session()
+    return session is not None and session._last_use is use and session._ticket == use.ticket
 
 
 def _caller() -> tuple[int, int]:

@@ -1,18 +1,22 @@
 """Lets the client answer pragmas that would change nothing, but that the state machine would reject."""
 
+import math
 from collections.abc import Callable
 from contextlib import closing, suppress
 from typing import Any, Final
 
 import apsw
 
+from raftplug import arguments
 from raftplug.facade import Steps
 from raftplug_sqlite import scripts
 from raftplug_sqlite.permissions import takes_value
 from raftplug_sqlite.results import Result
 
-_OF_A_FILE: Final[dict[str, dict[str, Any]]] = {  # An in-memory database would answer these pragmas differently.
+_MAX_BUSY_MS: Final = 2**31 - 1
+_OF_A_FILE: Final[dict[str, dict[str, Any]]] = {  # An in-memory database would give a wrong answer to these.
     "journal_mode": {"journal_mode": "wal"},
+    "locking_mode": {"locking_mode": "normal"},
     "mmap_size": {"mmap_size": 0},
     "wal_checkpoint": {"busy": 0, "log": 0, "checkpointed": 0},
 }
@@ -27,8 +31,20 @@ def ignored(sql: str) -> Result:
     if (row := _OF_A_FILE.get(name)) is None:
         with suppress(apsw.Error, ValueError), closing(apsw.Connection(":memory:")) as trial:
             if (answer := trial.pragma(name, value)) is not None:
-                row = {"timeout" if name == "busy_timeout" else name: answer}
+                row = {name: answer}
     return {"columns": [*row], "rows": [[*row.values()]]} if row else {}
+
+
+def busy_timeout(timeout: float, value: str | None) -> tuple[float, Result]:
+    """Return a connection's timeout after `PRAGMA busy_timeout`, and the result, which has that timeout in ms.
+
+    The pragma cannot lower the timeout, because the timeout also limits each request.
+    """
+    seconds = arguments.seconds(timeout) or math.inf
+    with closing(apsw.Connection(":memory:")) as trial:
+        asked = trial.pragma("busy_timeout", value or 0) / 1000  # Let SQLite parse the value.
+    timeout = asked if asked > seconds else timeout
+    return timeout, {"columns": ["timeout"], "rows": [[round(min(1000 * max(asked, seconds), _MAX_BUSY_MS))]]}
 
 
 def resolved(sql: Any, ask: Callable[[str], Steps[Result]]) -> Steps[Any]:

@@ -6,10 +6,11 @@ import sqlite3
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache
+from itertools import starmap, zip_longest
 from sqlite3 import ProgrammingError
 from typing import Any
 
-from raftplug_sqlite.mistakes import warn_once
+from raftplug_sqlite.errors import refusal
 from raftplug_sqlite.syntax import tokens
 
 Converter = Callable[[bytes], Any] | None
@@ -35,18 +36,16 @@ _NAMED_PARAMETER = re.compile(
 
 
 def _value(value: Any) -> Any:
+    value = sqlite3.adapt(value, sqlite3.PrepareProtocol, value)
     if type(value) in _PLAIN:
         return value
-    value = sqlite3.adapt(value, sqlite3.PrepareProtocol, value)
     if isinstance(value, str):
         return str.__str__(value)
     plain: Any
     for kinds, plain in ((int, int), (float, float), (bytes | bytearray | memoryview, bytes)):
         if isinstance(value, kinds):
             return plain(value)
-    if value is not None:
-        raise ProgrammingError(f"a parameter of type {type(value).__name__!r} is not supported")
-    return None
+    raise ProgrammingError(f"a parameter of type {type(value).__name__!r} is not supported")
 
 
 @lru_cache(1)  # `executemany` asks once for each row.
@@ -80,16 +79,14 @@ def listed(sql: str, parameters: Any) -> Any:
     if hasattr(parameters, "keys") and not isinstance(parameters, Sequence) and values == list(parameters.keys()):
         return used_entries(sql, {name: parameters[name] for name in values})
     if isinstance(parameters, set | frozenset) and len(values) > 1:
-        warn_once("SQL parameters were given as a set, so they are bound in an arbitrary order: use a list")
+        raise refusal(ProgrammingError, "a set of parameters has no order: use a list")
     return values
 
 
 def adapted(sql: str, parameters: Any) -> Any:
     """Return the parameters of a statement as plain data."""
-    if not sqlite3.adapters.keys().isdisjoint(_PLAIN_ADAPTERS):
-        # Applying them would change what existing programs store.  They may be meant for a local database.
-        warn_once("raftplug_sqlite ignores the adapters for None, str, int, float and bytes: convert such values first")
-    if type(parameters) in (tuple, list) and _PLAIN.issuperset(map(type, parameters)):
+    is_plain = type(parameters) in (tuple, list) and _PLAIN.issuperset(map(type, parameters))
+    if is_plain and sqlite3.adapters.keys().isdisjoint(_PLAIN_ADAPTERS):
         return list(parameters)
     if isinstance(parameters, Mapping):
         return {name: _value(value) for name, value in used_entries(sql, parameters).items()}
@@ -149,9 +146,22 @@ def detected(name: str, declared: str | None, detect_types: int) -> tuple[str, C
     return name, converter
 
 
-def converted(row: Sequence[Any], converters: Sequence[Converter]) -> tuple[Any, ...]:
-    """Apply the columns' converters to a row.  As in `sqlite3`, a converter receives the value as bytes."""
-    return tuple(
-        value if convert is None or value is None else convert(value if type(value) is bytes else str(value).encode())
-        for value, convert in zip(row, converters, strict=True)
-    )
+def converted(row: Sequence[Any], converters: Sequence[Converter], text_factory: Any) -> tuple[Any, ...]:
+    """Apply the columns' converters to a row, and `text_factory` to its other text.  As in `sqlite3`, both get bytes.
+
+    In the row's text, surrogates stand for the bytes that are not valid UTF-8.
+    """
+
+    def result(value: Any, convert: Converter) -> Any:
+        if value is None or not (convert or type(value) is str):
+            return value
+        data = value if type(value) is bytes else str(value).encode(errors="surrogateescape")
+        if convert or text_factory is not str:
+            return (convert or text_factory)(data)
+        try:
+            return data.decode()
+        except UnicodeDecodeError:
+            text = f"Could not decode to UTF-8 the text {data!r:.100}: set text_factory, or select it as a blob"
+            raise sqlite3.OperationalError(text) from None
+
+    return tuple(starmap(result, zip_longest(row, converters)))
