@@ -80,6 +80,10 @@ QUERIES = Ops(
             **_CALL,
             "foreign_keys": _NO,
             "moment": optional(_moment, None),
+            # Marks a stale read of a transaction that has not written.  Releases before 0.10 refuse the field, which
+            # is intended: a replica of theirs that lags behind could answer from an older state.
+            "exact": _NO,
+            "ahead": _NO,  # Whether to hold the query until its ticket has the turn.
         },
         "turn": {"ticket": whole},
         "export": {},
@@ -89,6 +93,7 @@ QUERIES = Ops(
         "changed": {},
         "fetch": {"cursor": of_type(str), "offset": whole},
         "discard": {"cursor": of_type(str)},
+        "leave": {"ticket": whole},
         "current": {"ticket": whole},
         "transactions": {},
         "library": _LIBRARY,

@@ -23,12 +23,13 @@ from typing import IO, Any, Final, NamedTuple
 import apsw
 
 from raftplug import Client, Consistency, Node
-from raftplug.errors import RaftplugError, Unavailable
+from raftplug.errors import QueryFailed, RaftplugError, Unavailable
 from raftplug.facade import Steps
 from raftplug.kit.state import unpacked
 from raftplug_sqlite.errors import checked
 from raftplug_sqlite.files import Spool
 from raftplug_sqlite.results import Result, failure
+from raftplug_sqlite.turns import AHEAD_S
 
 Progress = Callable[[int], object] | None
 KEPT_BYTES: Final = 128 << 20
@@ -108,10 +109,27 @@ class Pages:
 
     def _ask(self, query: Result, consistency: Consistency) -> Steps[Result]:
         """Run a query, and return its result with the first page."""
-        result: Result = yield self._read(query, consistency)
+        return self._repeatable((yield self._read(query, consistency)), query, consistency)
+
+    def _ask_without_quorum(self, query: Result, ahead_at: Any = None) -> Steps[Result | None]:
+        """Run a query of a transaction that has not written as a stale read.  Return None if that gives no result.
+
+        Such a transaction reads the state at the place in the log where it got its turn or view.  A replica answers
+        from exactly that state, or says that it lacks it.  The node `ahead_at`, if given, waits briefly for the turn.
+        """
+        is_ahead = ahead_at is not None
+        timeout = min(AHEAD_S, self.timeout or AHEAD_S) if is_ahead else None
+        try:
+            result = yield self._read(query | {"exact": True, "ahead": is_ahead}, "stale", ahead_at, timeout)
+        except QueryFailed:  # The node has an earlier release, or else the query fails with a quorum too.
+            return None
+        return None if result.get("error") == "Ended" else self._repeatable(result, query, "linearizable")
+
+    @staticmethod
+    def _repeatable(result: Result, query: Result, consistency: Consistency) -> Result:
+        """Return a query's result, and remember how to repeat the query if the node loses the remaining pages."""
         if "cursor" in result:
-            # Remember how to repeat the query if the node loses the remaining pages.  "moment" is the time and random
-            # seed that the query used, so the repetition gets the same values.
+            # "moment" is the time and random seed that the query used, so the repetition gets the same values.
             repetition = query | {"moment": result["moment"]} if "moment" in result else query
             result["cursor"] = _Cursor(result["cursor"], _Origin(repetition, consistency, result["checksum"]))
         return result

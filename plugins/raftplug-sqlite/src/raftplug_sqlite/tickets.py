@@ -17,6 +17,7 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from contextvars import copy_context
+from dataclasses import dataclass
 from functools import partial
 from itertools import count
 from typing import Any, Final
@@ -28,6 +29,7 @@ from raftplug.kit import forks
 from raftplug.kit.closing import finish_before_close
 from raftplug.outcomes import executed_as
 from raftplug_sqlite.errors import checked, exception_of
+from raftplug_sqlite.handover import pass_on, send_rollbacks
 from raftplug_sqlite.leases import LEASE_S, close_view
 from raftplug_sqlite.pages import Pages
 from raftplug_sqlite.results import Result, failure
@@ -51,13 +53,6 @@ def _locked() -> sqlite3.Error:
     return exception_of(failure("Busy", "database is locked"))
 
 
-def _pass_on(outcome: Future[Any], done: Future[Any]) -> None:
-    if (error := done.exception(0)) is None:
-        outcome.set_result(done.result(0))
-    else:
-        outcome.set_exception(error)
-
-
 def _woken_by(future: Any) -> tuple[Future[None], Callable[..., None]]:
     """Return a future that completes when `future` does, and a thread-safe function that completes it earlier."""
     woken: Future[None] = Future()
@@ -78,6 +73,14 @@ def _block_on(future: Any, seconds: float) -> None:
     except TimeoutError as error:
         if is_interrupt(error):  # Raised by the program's signal handler.
             raise
+
+
+@dataclass
+class FirstQuery:
+    """A transaction's first query, and its result if the node has answered it in place of a poll for the turn."""
+
+    query: Result
+    result: Result | None = None
 
 
 class Tickets(Pages):
@@ -128,8 +131,10 @@ class Tickets(Pages):
         return checked((yield from self._await_ticket(future, transition)))
 
     def _request(self, transition: Result, outcome: Future[Any], _: object) -> None:
+        if isinstance(self._target, Client):
+            send_rollbacks(self._target)
         try:
-            self._propose(transition).when_done(partial(_pass_on, outcome))
+            self._propose(transition).when_done(partial(pass_on, outcome))
         except (RaftplugError, ValueError, TypeError) as error:
             outcome.set_exception(error)
 
@@ -160,10 +165,12 @@ class Tickets(Pages):
         """Return the deadline of a wait that begins now, and is limited by both `seconds` and `self.timeout`."""
         return time.monotonic() + min(seconds, self._timeout_s())
 
-    def _turn(self, deadline: float, is_writer: bool = True, **fields: Any) -> Steps[int]:
+    def _turn(
+        self, deadline: float, is_writer: bool = True, first: FirstQuery | None = None, **fields: Any
+    ) -> Steps[int]:
         """Take a ticket, wait until it is first in the write queue, and return it.  If it expires, queue again.
 
-        `is_writer` is False if the transaction only wants to read so far.
+        `is_writer` is False if the transaction only wants to read so far.  If it must wait, `first` is sent ahead.
         """
         begin = {"op": "begin", **fields, "owner": owner()}
         limit = deadline if is_writer else math.inf  # A reader limits this wait in `Session._await_ticket`.
@@ -172,8 +179,22 @@ class Tickets(Pages):
         with executed_as(False):
             while not ticket:
                 answer = yield from self._take(begin, limit)
+                if first and not answer["ready"]:
+                    answer["ready"] = yield from self._send_ahead(first, answer["ticket"])
                 ticket = yield from self._await_turn(answer, deadline, is_writer)
         return ticket
+
+    def _send_ahead(self, first: FirstQuery, ticket: int) -> Steps[bool]:
+        """Send a query that the leader holds until `ticket` has the turn.  Return whether its result has come soon.
+
+        The request names its node.  Otherwise it would count as a read in flight, for which the client holds back
+        further reads, including those of the transaction that has the turn.
+        """
+        if not isinstance(self._target, Client) or (leader := self._target._known_leader()) is None:
+            return False
+        with suppress(RaftplugError):  # The caller then polls for the turn, and sends the query again.
+            first.result = yield from self._ask_without_quorum(first.query | {"ticket": ticket}, leader)
+        return first.result is not None
 
     def _await_turn(self, answer: Result, deadline: float, is_writer: bool = True) -> Steps[int]:
         """Wait until the ticket in `answer` is first in the queue of writers, and return the ticket.

@@ -13,6 +13,8 @@ from typing import Any
 
 LEASE_US = 10_000_000
 MAX_TICKETS = 10_000
+AHEAD_S = 0.5
+"""How long a query that is sent ahead of its turn may wait and run.  After that, its client sends it again."""
 FIRST_LOCAL = 3 << 61
 """Ticket ids from this value up identify read views that a single replica has opened without a log entry."""
 
@@ -41,12 +43,16 @@ class Turns:
         tickets: the tickets by id, in queue order.
         holder: the id of the first ticket, or 0 if the queue is empty.
         since: when the holder's turn began.
+        reader: the first ticket that has not announced its rollback to this replica, or 0.  Nothing can be committed
+            before its turn, so it may already read.  This is not replicated.
     """
 
     def __init__(self) -> None:
         self.tickets: dict[int, Ticket] = {}
         self.holder = 0
         self.since = 0
+        self.reader = 0
+        self._leaving: set[int] = set()  # The tickets whose rollback is announced, but not applied yet.
         # Each ticket's client, and when the holder's turn began.  Both are only for display, and are not replicated.
         self._owners: dict[int, str] = {}
         self._since_monotonic_s = 0.0
@@ -57,6 +63,7 @@ class Turns:
         self._owners[id] = owner
         if not self.holder:
             self._give_turn(id, now)
+        self.reader = self.reader or id
 
     def remove(self, id: int, now: int) -> None:
         """Remove a ticket.  If it had the turn to write, the turn passes to the next ticket."""
@@ -64,6 +71,17 @@ class Turns:
         del self._owners[id]
         if id == self.holder:
             self._give_turn(next(iter(self.tickets), 0), now)
+        self._leaving.discard(id)
+        self._find_reader()
+
+    def leave(self, id: int) -> None:
+        """Note that a ticket's client has proposed its rollback, and so will never commit."""
+        if id in self.tickets:
+            self._leaving.add(id)
+            self._find_reader()
+
+    def _find_reader(self) -> None:
+        self.reader = next((id for id in self.tickets if id not in self._leaving), 0)
 
     def _give_turn(self, id: int, now: int) -> None:
         """Make the ticket `id` the holder, as of the time `now`.  An id of 0 means that the queue is empty."""
