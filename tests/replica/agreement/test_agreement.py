@@ -347,7 +347,7 @@ def test_accept_changed_outcomes_takes_effect_once_and_is_not_needed_after_the_n
     fleet.add(5)
     if loses_power:
         fleet.lose_power()
-    fleet.start(lambda: kind("new", 2), *IDS, settings=Settings(accept_changed_outcomes=1))
+    fleet.start(lambda: kind("new", 2), *IDS, settings=Settings(accept_changed_outcomes=1, strict_outcomes=0))
     fleet.until(lambda: fleet.leader() and Act.GRANT in fleet.acts()[1:])
     fleet.start(fleet.machine, *IDS)
     assert fleet.values() == [10, 10, 10] and fleet.acts().count(Act.WAIVE) == 1
@@ -363,14 +363,14 @@ def test_accept_changed_outcomes_has_no_effect_while_a_member_has_the_agreed_sta
 
 @pytest.mark.slow
 def test_harmless_code_change_on_all_nodes_needs_the_old_code_only_after_a_power_loss(core):
-    fleet = Fleet(core)
+    fleet = Fleet(core, Digested)
     fleet.add(5)
-    fleet.start(lambda: Bank("new"), *IDS)
+    fleet.start(lambda: Digested("new"), *IDS)
     assert fleet.values() == [5, 5, 5] and Act.RELEASE in fleet.acts()
     fleet.run(500)
     fleet.add(1)
     fleet.lose_power()
-    fleet.start(Bank, *IDS)
+    fleet.start(Digested, *IDS)
     fleet.until(lambda: fleet.leader() and fleet.has(Status.BLOCKED, fleet.leader()))
     assert "[new]" in fleet.problems(fleet.leader())["code_needed"]
 
