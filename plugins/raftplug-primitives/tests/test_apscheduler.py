@@ -210,7 +210,10 @@ def test_standby_scheduler_rarely_writes_while_the_leader_stays(client, start, r
         assert standby.campaign.call_count < 30
 
 
-def test_new_leader_runs_the_stored_jobs_with_the_default_grace_time_that_fell_due_in_the_failover(client, tmp_path):
+@pytest.mark.parametrize("outage_s", [0, 3_600])
+def test_new_leader_runs_the_stored_jobs_with_the_default_grace_time_that_fell_due_in_the_failover(
+    client, tmp_path, outage_s
+):
     stores = {"default": SQLAlchemyJobStore(f"sqlite:///{tmp_path}/jobs.db"), "own": MemoryJobStore()}
     scheduler, has_run = BackgroundScheduler(jobstores=stores), {}
     scheduler.add_listener(
@@ -227,7 +230,7 @@ def test_new_leader_runs_the_stored_jobs_with_the_default_grace_time_that_fell_d
     add("long before", 600)
     add("with its own grace time", 30, misfire_grace_time=5)
     add("not shared", 30, jobstore="own")
-    LeaderOnly(scheduler, Election(client, "failover", ttl=60))
+    LeaderOnly(scheduler, Election(client, f"failover-{outage_s}", ttl=60))._led_at -= outage_s
     scheduler.resume()
     wait_until(lambda: len(has_run) == 4, "all jobs have run or were missed")
     stored = scheduler.get_job("in the failover")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextvars
 import gc
 import unittest
 from collections.abc import Iterator
@@ -119,6 +120,12 @@ def test_thread_whose_tooz_lock_was_lost_or_refused_leaves_the_holder_alone(virt
     assert not shared.release() and not shared.release()
     assert not virtual.spawn(lambda: shared.acquire(blocking=False) or shared.release()).result()
     assert virtual.spawn(shared.release).result()
+
+
+def test_refused_job_does_not_keep_its_pool_thread_from_releasing_a_tooz_lock_for_another(virtual, shared) -> None:
+    assert virtual.spawn(shared.acquire).result()
+    assert not contextvars.copy_context().run(shared.acquire, blocking=False)  # As in `asyncio.to_thread`.
+    assert contextvars.copy_context().run(shared.release)
 
 
 class AtOnce(Executor):

@@ -44,6 +44,8 @@ _DEFAULT_GRACE_S: Final = 1
 """APScheduler's default `misfire_grace_time`."""
 _MARGIN_S: Final = 10.0
 """Seconds beyond the TTL for which a dead leader may still be seen, since an election among the nodes delays expiry."""
+_MAX_FAILOVER_S: Final = 300.0
+"""Seconds without a leader beyond which jobs are skipped as usual: a job for 09:00 should not run at 15:00."""
 
 
 class _Executor:
@@ -72,8 +74,8 @@ class LeaderOnly:
         scheduler.start()
 
     A job that falls due during a failover runs late, if it has APScheduler's default `misfire_grace_time` of 1 second.
-    Any other grace time applies as usual.  So does the default in a `MemoryJobStore`, from which a new leader cannot
-    tell whether the job has already run.
+    It is at most five minutes plus the TTL late.  Any other grace time applies as usual.  So does the default in a
+    `MemoryJobStore`, from which a new leader cannot tell whether the job has already run.
 
     A scheduler that is elected while it is paused resigns as soon as a running scheduler campaigns.  A leader that is
     paused later stays the leader, so no jobs run until it resumes.
@@ -125,7 +127,8 @@ class LeaderOnly:
         if self._is_stand_in or not self._election.is_leader():
             return _PAUSE_S
         if (term := self._election._hold) is not self._term:
-            self._term, self._failover = term, (self._led_at - self._election._ttl - _MARGIN_S, time())
+            led_at = max(self._led_at, time() - _MAX_FAILOVER_S)
+            self._term, self._failover = term, (led_at - self._election._ttl - _MARGIN_S, time())
         self._led_at = time()
         try:
             delay: float | None = self._process_jobs()

@@ -51,8 +51,9 @@ class _Candidate(_Public):
     _resigned_id: int | None = None  # The ticket that `resign` was last called for.
 
     def is_leader(self) -> bool:
-        """Whether this object is certain to be the leader.  This is a local check that sends no request."""
-        return self.is_held()
+        """Whether this object is certain to be the leader, and has not resigned.  This check sends no request."""
+        hold = self._hold
+        return hold is not None and hold.is_held() and hold.id != self._resigned_id
 
     def _leader(self) -> Steps[Holder | None]:
         """Return the leader, or None if there is none."""
@@ -95,6 +96,7 @@ class _Candidate(_Public):
         if term is None or term.ticket is not hold:
             return False
         term.set()
+        term.delay_close()
         return term.is_active
 
     def _next_term(self, pause: float) -> Steps[Term | None]:
@@ -244,7 +246,7 @@ class AsyncElection(_Candidate, AsyncLock):
         pause = 0.0
         while (term := await self._begin_term(pause)) is not None:
             try:
-                term.begin()
+                term.begin(is_task=True)
                 await term.run_async(lambda: job(*args, **kwargs))
             finally:
                 self._end_term(term)
