@@ -138,6 +138,51 @@ def test_timer_that_always_sets_itself_for_now_does_not_block_calls(account):
     assert account.call("a", "use") == 0
 
 
+class Auction(raftplug.Replicated):
+    def __init__(self):
+        self.runs = 0
+
+    @raftplug.replicated
+    def start(self, step_s, count=1, follows_clock=False):
+        """Set `count` timers for a time 2,500 s ago.  Each sets itself again, `step_s` later."""
+        for _ in range(count):
+            self._set(logged.now() - timedelta(seconds=2_500), step_s, follows_clock)
+
+    def _set(self, time, step_s, follows_clock):
+        logged.call_at(time, self._ring, time, step_s, follows_clock)
+
+    def _ring(self, time, step_s, follows_clock):
+        self.runs += 1
+        self._set((logged.now() if follows_clock else time) + timedelta(seconds=step_s), step_s, follows_clock)
+
+    @raftplug.replicated
+    def bid(self):
+        return self.runs
+
+
+@pytest.mark.parametrize("is_keyed", [False, True])
+@pytest.mark.parametrize("arguments", [(0,), (-1,), (0, 3), (-1, 1, True)], ids=str)
+def test_timer_that_always_sets_itself_for_a_past_time_does_not_block_calls(arguments, is_keyed, tmp_path):
+    auction = Driven(Auction, tmp_path if is_keyed else None)
+    auction.call("a", "start", *arguments)
+    fall_due(auction)
+    assert auction.apply(auction.addressed("a", ["bid"])) > 0
+
+
+def test_timers_that_make_no_progress_in_two_objects_do_not_block_their_transaction(tmp_path):
+    auctions = Driven(Auction, tmp_path)
+    for key in "ab":
+        auctions.call(key, "start", 0)
+    assert all(auctions.apply({calls.ATOMICALLY: [auctions.addressed(key, ["bid"]) for key in "ab"]}))
+
+
+@pytest.mark.parametrize(("step_s", "count", "runs"), [(1, 1, 2_501), (3_600, 2_500, 2_500)])
+def test_call_in_a_unit_test_waits_for_all_timers_that_make_progress(step_s, count, runs):
+    auction = Auction()
+    auction.start(step_s, count)
+    assert auction.bid() == runs
+
+
 def test_call_runs_no_timer_of_another_object(accounts):
     for key in "ab":
         accounts.call(key, "plan", 1)

@@ -5,13 +5,16 @@ outage, a call may be logged before the tick that would reach its object.  The c
 
 That work is limited too.  If timers remain, the call is refused, and its proxy sends it again.  The timers that did run
 keep their effects, as they do if the call fails.
+
+A call does not wait for timers that make no progress, such as one that keeps setting itself for the same past time.
+The call may be the only thing that can end such a loop.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from random import Random
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftplug._machine.apply_context import ApplyContext
 from raftplug.classes.calls import TimersOverdue
@@ -20,6 +23,14 @@ if TYPE_CHECKING:
     from raftplug.classes.machine import ReplicatedMachine
 
 _TIMERS_AT_ONCE: Final = 1_000
+_TIMERS_PER_BATCH: Final = 100  # Progress is checked after each batch.
+
+
+class _Backlog(NamedTuple):
+    """When an object's next alarm (wall-clock timer) was due, and how many timers the object has."""
+
+    due_us: int
+    size: int
 
 
 class CatchUp:
@@ -41,14 +52,22 @@ class CatchUp:
         # The call uses the entry's own generator.  With that one, a timer would draw the same ids as the call.
         self._random = self._random or Random(at.random().getrandbits(128))
         last_id = timers.last_id()
-        self._timers_left -= run_timers(at, self._timers_left, self._random)
-        next_id = timers.ready(at.time_us, at.wall_us)
-        if next_id is None or self._state.is_deleted:
-            return
-        # A timer that keeps setting itself with `call_at(now())` is never done, since the time stands still within an
-        # entry.  But it was not due before this call.
-        was_set_for_now = next_id > last_id and timers.first_alarm() == (at.wall_us, next_id)
-        self._is_behind |= not was_set_for_now
+        before = None
+        while limit := min(self._timers_left, _TIMERS_PER_BATCH):
+            count = run_timers(at, limit, self._random)
+            self._timers_left -= count
+            next_id = timers.ready(at.time_us, at.wall_us)
+            if next_id is None or self._state.is_deleted:
+                return
+            alarm = timers.first_alarm()
+            is_new_alarm = next_id > last_id and alarm is not None and alarm[1] == next_id
+            after = _Backlog(alarm[0], len(timers.table)) if alarm and is_new_alarm else None
+            if before and after and after.due_us <= before.due_us and after.size >= before.size:
+                return  # The timers only replace themselves, and get no closer to the present.
+            before = after
+            if count < limit:
+                break
+        self._is_behind = True
 
     def require_complete(self) -> None:
         """Raise TimersOverdue if an object still has timers that must run before the call."""

@@ -9,13 +9,15 @@ from __future__ import annotations
 
 import os
 import time
-from typing import Any
+from typing import Any, Final
 
 from raftplug._machine.apply_context import ApplyContext, Tick
 from raftplug.classes.ambient import fresh
-from raftplug.classes.calls import TYPED
+from raftplug.classes.calls import TYPED, TimersOverdue
 from raftplug.classes.machine import ReplicatedMachine
 from raftplug.classes.tracking.current import here
+
+_MAX_ATTEMPTS: Final = 1_000  # For a call that waits for overdue timers.  This takes the place of a proxy's timeout.
 
 
 def call(machine: ReplicatedMachine, name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
@@ -29,6 +31,11 @@ def call(machine: ReplicatedMachine, name: str, args: tuple[Any, ...], kwargs: d
         result = machine.apply_at(request, _next_entry(machine))
         return machine.types.decode(result)
 
+    for _ in range(_MAX_ATTEMPTS - 1):
+        try:
+            return fresh().run(execute)
+        except TimersOverdue:  # Each attempt runs more of the timers.
+            continue
     return fresh().run(execute)
 
 
