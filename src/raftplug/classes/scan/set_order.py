@@ -80,7 +80,7 @@ class SetOrder:
         """
         role = self._roles.get(step.start)
         takes_set = is_unordered(before)
-        if step.opname == "GET_ITER" and any(map(_is_literal_of_integers, step.inputs)):
+        if step.opname == "GET_ITER" and any(map(is_literal_of_integers, step.inputs)):
             takes_set = False
         self._note_role(step, takes_set, after)
 
@@ -231,11 +231,11 @@ def _passes_a_set_on(step: Step) -> bool:
         is_copy = _is_one_of(first, copy, deepcopy) and is_unordered(last.value)
         return (first.argval in _SET_METHODS and is_of_set_class) or is_copy
     if step.opname == "EITHER":
-        return any(is_unordered(branch.value) and not _is_literal_of_integers(branch) for branch in step.inputs)
+        return any(is_unordered(branch.value) and not is_literal_of_integers(branch) for branch in step.inputs)
     return False
 
 
-def _is_literal_of_integers(step: Step) -> bool:
+def is_literal_of_integers(step: Step) -> bool:
     """Return whether a step builds a set such as `{1, 2, 3}`, whose order is the same in every process."""
     if step.opname != "BUILD_SET" or not step.inputs:
         return False

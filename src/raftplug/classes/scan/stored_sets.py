@@ -3,109 +3,66 @@
 A stored set gets its fixed order only when the call ends, since a local variable may still refer to it.  Until then, a
 loop over `self.players` is as hazardous as a loop over `set(names)`.
 
-A *place* names where a set is stored.  It is an attribute's name, whichever object has that attribute, with "[]"
-appended for each subscript.  So `self.teams[color]` has the place "teams[]".
+Only certain cases count: the set was assigned to an attribute of `self`, on every path that leads to the loop.  A
+false refusal would stop a correct program, whereas replicas notice a missed case when they compare their outcomes.
 """
 
 from __future__ import annotations
 
-from typing import Final
+from raftplug.classes.scan.set_order import is_literal_of_integers, is_unordered
+from raftplug.classes.scan.steps import ATTRIBUTES, NO_NEXT, Step
 
-from raftplug.classes.scan.set_order import is_unordered
-from raftplug.classes.scan.steps import ATTRIBUTES, Step
-from raftplug.typed.kinds import has_fields
-from raftplug.typed.shapes import shape_of
-
-_MANY: Final = 2  # A set with fewer items has only one order.
-_LOOKUPS: Final = ("get", "setdefault")
-_BULK_ADDITIONS: Final = ("update", "symmetric_difference_update")
-
-Sizes = dict[str, int]
-"""For each place that holds a new set: how many items the set may have, up to `_MANY`."""
+Names = frozenset[str]
+"""The attributes of `self` that hold a newly stored set."""
 
 
 class StoredSets:
     """Reads the steps of one function in a thorough scan, and tells which of them produce a newly stored set.
 
-    Args:
-        sizes: the new sets so far.  The callers and callees of the function share and update this dict.
+    Attributes:
+        names: the new sets at the current step.
     """
 
-    def __init__(self, sizes: Sizes) -> None:
-        self.sizes = sizes
-        self._aliases: dict[str, str | None] = {}  # The place that each local variable refers to.
-        self._may_loop = False
-        self._looped_over: str | None = None  # The place of the items, if the latest loop is over a dict's values.
+    def __init__(self) -> None:
+        self.names: Names = frozenset()
+        self._falls_through = True  # Whether the previous step can continue with the next one.
+        self._jumps: list[tuple[int, Names]] = []  # The target of each pending forward jump, and the new sets there.
+        self._at_returns: list[Names] = []
+
+    def at_end(self) -> Names:
+        """Return the attributes that hold a new set wherever the function returns."""
+        return _common(self._at_returns)
+
+    def arrive(self, step: Step) -> None:
+        """Merge the paths that lead to `step`.  Call this before the step is analyzed."""
+        paths = [names for target, names in self._jumps if target <= step.offset]
+        self._jumps = [(target, names) for target, names in self._jumps if target > step.offset]
+        self.names = _common([*paths, self.names] if self._falls_through else paths)
 
     def step(self, step: Step) -> bool:
-        """Note what `step` stores or adds.  Return whether its result is a new set whose order may differ."""
-        operands = step.inputs
-        self._may_loop |= step.opname == "FOR_ITER"
-        if step.opname == "GET_ITER" and operands:
-            is_of_values = _method_of(operands[0]) == "values"
-            self._looped_over = self._item_of(operands[0].inputs[0].inputs[0]) if is_of_values else None
-        if step.opname in ("STORE_FAST", "STORE_DEREF") and operands:
-            self._aliases[step.argval] = self._place(operands[0])
-            return False
-        if step.opname == "STORE_ATTR" and operands:
-            self._assign(step.argval, operands[0], replaces=True)
-            return False
-        if step.opname == "STORE_SUBSCR" and len(operands) == 3:
-            self._assign(self._item_of(operands[1]), operands[0])
-        elif step.opname == "BINARY_OP" and step.argrepr in ("|=", "^="):
-            self._grow(operands[0], _MANY)
-        elif step.opname == "CALL" and operands:
-            self._call(step, operands[0], operands[1:])
-        return self.sizes.get(self._place(step) or "", 0) >= _MANY
-
-    def _call(self, call: Step, callee: Step, arguments: list[Step]) -> None:
-        method = _method_of(call)
-        if isinstance(callee.value, type) and has_fields(callee.value):  # A constructor, which fills the fields.
-            names = [*shape_of(callee.value).names[: len(arguments) - len(call.keywords)], *call.keywords]
-            for name, argument in zip(names, arguments, strict=False):
-                self._assign(name, argument)
-        elif method in ("setdefault", "append") and arguments:
-            self._assign(self._item_of(callee.inputs[0]), arguments[-1])
-        elif method == "add":
-            self._grow(callee.inputs[0], _MANY if self._may_loop else 1)
-        elif method in _BULK_ADDITIONS:
-            self._grow(callee.inputs[0], _MANY)
-
-    def _assign(self, place: str | None, value: Step, replaces: bool = False) -> None:
-        """Note that `value` is stored at `place`.  With `replaces`, what the place held before is gone."""
-        if place is None:
-            return
-        if value.opname == "CALL" and len(value.inputs) == 1 and value.inputs[0].value is set:
-            self.sizes[place] = 0 if replaces else self.sizes.get(place, 0)
-        elif is_unordered(value.value):
-            self.sizes[place] = _MANY
-        elif replaces and value.opname != "BINARY_OP":  # `self.names |= more` stores the same set again.
-            self.sizes.pop(place, None)
-
-    def _grow(self, target: Step, count: int) -> None:
-        if (place := self._place(target)) in self.sizes:
-            self.sizes[place] = min(_MANY, self.sizes[place] + count)
-
-    def _place(self, step: Step) -> str | None:
-        """Return the place that `step` reads, or None if it reads no attribute and no item of one."""
-        if step.opname in ATTRIBUTES:
-            return str(step.argval)
-        if step.opname.startswith(("LOAD_FAST", "LOAD_DEREF")):
-            return self._aliases.get(step.argval)
-        if step.opname == "BINARY_SUBSCR" and step.inputs:
-            return self._item_of(step.inputs[0])
-        if step.opname == "FOR_ITER":
-            return self._looped_over
-        if _method_of(step) in _LOOKUPS:
-            return self._item_of(step.inputs[0].inputs[0])
-        return None
-
-    def _item_of(self, container: Step) -> str | None:
-        place = self._place(container)
-        return place and f"{place}[]"
+        """Note what `step` stores.  Return whether its result is a new set whose order may differ."""
+        self._falls_through = not step.opname.startswith(NO_NEXT)
+        if ("JUMP" in step.opname or step.opname == "FOR_ITER") and step.argval > step.offset:
+            self._jumps.append((step.argval, self.names))
+        elif step.opname in ("RETURN_VALUE", "RETURN_CONST"):
+            self._at_returns.append(self.names)
+        elif step.opname == "STORE_ATTR" and is_self(step.inputs[-1]):
+            self.names = self.names | {step.argval} if _has_any_order(step.inputs[0]) else self.names - {step.argval}
+        return step.opname in ATTRIBUTES and step.argval in self.names and is_self(step.inputs[0])
 
 
-def _method_of(step: Step) -> str | None:
-    """If `step` calls a method, return the method's name."""
-    is_method_call = step.opname == "CALL" and step.inputs and step.inputs[0].opname in ATTRIBUTES
-    return step.inputs[0].argval if is_method_call else None
+def is_self(step: Step) -> bool:
+    """Return whether `step` loads the variable `self`."""
+    return step.opname.startswith(("LOAD_FAST", "LOAD_DEREF")) and step.argval == "self"
+
+
+def _common(paths: list[Names]) -> Names:
+    return frozenset.intersection(*paths) if paths else frozenset()
+
+
+def _has_any_order(value: Step) -> bool:
+    """Return whether `value` produces a set, other than `set()`, `set(range(n))`, `{1, 2}` or `{item}`."""
+    if value.opname == "CALL" and any(value.inputs[0].value is kind for kind in (set, frozenset)):
+        return any(not (items.opname == "CALL" and items.inputs[0].value is range) for items in value.inputs[1:])
+    has_one_item = value.opname == "BUILD_SET" and value.arg == 1
+    return is_unordered(value.value) and not has_one_item and not is_literal_of_integers(value)
