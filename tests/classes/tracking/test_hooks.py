@@ -1,6 +1,7 @@
 """An assignment runs a class's `__setattr__` and descriptors, and what they change is stored and rolled back."""
 
 from dataclasses import dataclass
+from weakref import WeakKeyDictionary
 
 import attrs
 import pydantic
@@ -9,7 +10,7 @@ import pytest
 import raftplug
 from raftplug import Replicated, logged
 from raftplug._machine.code_walk import members_of
-from raftplug.errors import InvalidArgument
+from raftplug.errors import InvalidArgument, UnsafeCode
 from raftplug.testing import advance
 from support.carts import Driven
 
@@ -95,6 +96,17 @@ class UnderItsOwnName:
         vars(instance)["balance"] = value
 
 
+class InDict:
+    def __set_name__(self, owner, name):
+        self.name = name
+
+    def __get__(self, instance, owner=None):
+        return 0 if instance is None else instance.__dict__.get(self.name, 0)
+
+    def __set__(self, instance, value):
+        instance.__dict__[self.name] = value
+
+
 class NotNegative:
     def __setattr__(self, name, value):
         if value < 0:
@@ -127,6 +139,7 @@ FORMS = {
     "descriptor with a default": lambda: wallet(balance=WithDefault()),
     "descriptor without one": lambda: wallet(balance=WithoutDefault()),
     "shadowed descriptor": lambda: wallet(balance=UnderItsOwnName()),
+    "descriptor that writes to __dict__": lambda: wallet(balance=InDict()),
     "property": lambda: wallet(balance=property(Descriptor().__get__, Descriptor().__set__)),
 }
 
@@ -162,6 +175,49 @@ def test_every_assignment_is_validated(make):
     with pytest.raises((ArithmeticError, ValueError)):
         subject.deposit(-50)
     assert subject.balance == 10
+
+
+@dataclass
+class Pocket:
+    coins: int = InDict()
+
+
+def test_descriptor_of_a_dataclass_may_write_to_its_dict(directory):
+    class Coat(Replicated):
+        def __init__(self):
+            self.pocket = Pocket()
+
+        @raftplug.replicated
+        def add(self, fails=False):
+            self.pocket.coins += 1
+            if fails:
+                raise ValueError
+            return self.pocket.coins
+
+    driven = Driven(Coat, directory)
+    driven.call("a", "add")
+    driven.outcome("call", "a", "add", True)
+    driven.restart()
+    assert driven.call("a", "add") == 2
+
+
+class KeepsValue(WithDefault):
+    def __set__(self, instance, value):
+        self.value = value
+
+
+class KeepsTable(WithDefault):
+    def __init__(self, table):
+        self.table = table
+
+    def __set__(self, instance, value):
+        self.table[instance] = value
+
+
+@pytest.mark.parametrize("descriptor", [KeepsValue(), KeepsTable({}), KeepsTable(WeakKeyDictionary())])
+def test_descriptor_that_keeps_the_value_in_itself_is_refused(descriptor):
+    with pytest.raises(UnsafeCode, match=r"descriptor Wallet\.balance .* on the object that it is given"):
+        wallet(balance=descriptor)
 
 
 def test_entry_before_protocol_9_still_skips_a_later_hook_and_keeps_an_untracked_change():
