@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 import pytest
 
 import raftplug
+from raftplug.errors import ReadOnlyState
 from support.carts import Driven
 
 
@@ -70,3 +71,36 @@ def test_change_of_a_dataclass_constant_fails_even_if_an_entry_before_protocol_9
     shop.machine.effects_for(True, 9)
     assert shop.outcome("call", "", "order", "change")[0] == "ReadOnlyState"
     assert shop.call("", "order", "nothing") == 100
+
+
+@dataclass
+class Plan:
+    price: int = 0
+
+
+def catalog(plans):
+    """Return an object whose code changes `plans`, but does not name their class."""
+
+    class Catalog(raftplug.Replicated):
+        @raftplug.replicated
+        def raise_prices(self):
+            for plan in plans.values() if isinstance(plans, dict) else plans:
+                plan.price += 1
+
+    return Catalog()
+
+
+@pytest.mark.parametrize("container", [list, tuple, lambda plans: dict(enumerate(plans))])
+def test_change_of_an_undeclared_dataclass_in_a_constant_fails_and_is_undone(container):
+    plan = Plan()
+    with pytest.raises(ReadOnlyState, match="plans"):
+        catalog(container([plan])).raise_prices()
+    assert plan == Plan()
+
+
+def test_fields_count_against_the_size_limit_of_watched_constants():
+    with pytest.raises(ReadOnlyState):
+        catalog([Plan() for _ in range(60)]).raise_prices()
+    plans = [Plan() for _ in range(70)]
+    catalog(plans).raise_prices()
+    assert plans == [Plan(1)] * 70

@@ -91,16 +91,18 @@ def run(subject: Any, hook: Callable[..., None], name: str, *value: Any) -> None
         hook(name, *value)
         return
     changing(attributes)
-    changed = dict.copy(attributes)
+    before = dict.copy(attributes)
+    changed = before.copy()
     object.__setattr__(subject, "__dict__", changed)
     try:
         hook(name, *value)
     finally:
         object.__setattr__(subject, "__dict__", attributes)
-        for key in [key for key in attributes if key not in changed]:
+        for key in [key for key in before if key not in changed]:
             del attributes[key]
         for key, new in changed.items():
-            if key == name or not _is_same(attributes.get(key, GONE), new):
+            old = before.get(key, GONE)
+            if key == name or (old is not new and not _is_same(old, new)):
                 attributes[key] = new
 
 
@@ -112,6 +114,8 @@ def _is_same(old: Any, new: Any) -> bool:
     kind = type(old)
     if old is new or kind is not type(new):
         return old is new
+    if kind is str or kind is bytes or kind is int:
+        return bool(old == new)
     if kind is tuple:
         return len(old) == len(new) and all(map(_is_same, old, new))
     types = here.state.types
