@@ -522,7 +522,7 @@ def test_proxy_and_unit_test_refuse_those_classes_too():
         pass
     with pytest.raises(errors.InvalidArgument, match=r"Counter\(raftplug\.Replicated\)"):
         raftplug.proxy(Counter, None)
-    with pytest.raises(errors.InvalidArgument, match="cannot be stored"):
+    with pytest.raises(errors.InvalidArgument, match=r"cannot be stored.* create it in Outer\.__init__"):
         Outer().touch()
 
 

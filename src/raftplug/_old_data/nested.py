@@ -108,6 +108,9 @@ class Nesting:
 
     def _give_up(self, reason: object) -> None:
         """Keep the inner objects separate from the outer state forever, and warn the operator of the consequences."""
-        self.refusal = f"{type_name(self.state.subject)} holds Replicated objects that cannot be stored ({reason})"
+        outer = type_name(self.state.subject)
+        # The same error is a logged outcome elsewhere, so it is made precise only here.
+        reason = str(reason).replace(" in __init__ ", f" in {outer}.__init__ ")
+        self.refusal = f"{outer} holds Replicated objects that cannot be stored ({reason})"
         text = "%s: it gets no snapshots, so its log grows, and a failed call keeps their changes"
         logging.getLogger("raftplug").warning(text, self.refusal)

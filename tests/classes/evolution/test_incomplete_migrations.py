@@ -84,9 +84,8 @@ def test_migration_that_replaces_every_object_succeeds(make):
     assert upgraded(make, 2).read("a", "prices") == [3, 3]
 
 
-def test_migration_that_misses_the_argument_of_a_timer_fails():
-    with pytest.raises(MigrationFailed, match=r"stored objects lack Hold\.price"):
-        upgraded(KINDS["dataclass"], 2, has_timer=True)
+def test_migration_need_not_complete_an_object_that_only_a_timer_holds():
+    assert upgraded(KINDS["dataclass"], 2, has_timer=True).read("a", "prices") == [3, 3]
 
 
 def test_migration_before_protocol_9_may_still_miss_an_object():

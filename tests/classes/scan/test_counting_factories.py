@@ -122,7 +122,7 @@ def third_numbers(kind):
 
 @pytest.mark.parametrize("make", COUNTING.values(), ids=COUNTING)
 def test_factory_that_counts_outside_the_state_is_refused(make):
-    with pytest.raises(UnsafeCode, match=r"factory of self\.numbers counts outside .* increments an attribute"):
+    with pytest.raises(UnsafeCode, match=r"factory of self\.numbers counts outside .* increments an .* in migrate"):
         registry(make)()
 
 

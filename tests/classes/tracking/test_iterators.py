@@ -92,6 +92,6 @@ def test_entry_before_protocol_9_still_exhausts_the_iterator_first(tmp_path):
 @pytest.mark.parametrize("items", ["(2 * x for x in self.ids)", "map(abs, self.ids)", "iter(self.ids)"])
 def test_iterator_that_would_never_end_fails_its_call(items, tmp_path):
     subject = classes_with(f"self.ids += new\nself.ids.extend({items})", tmp_path)["Stored"]()
-    with pytest.raises(RuntimeError, match="pass it a list instead"):
+    with pytest.raises(RuntimeError, match="pass it a list instead, or use a for loop with append"):
         subject.add([1, 2])
     assert subject.ids == []

@@ -32,7 +32,8 @@ def refuse_counters(kind: type, attributes: dict[str, Any]) -> None:
         if counts:
             text = (
                 f"{kind.__name__}: the factory of self.{name} counts outside the state, so it would repeat values "
-                "after a restart: make the factory a method that increments an attribute"
+                "after a restart: make the factory a method that increments an attribute.  If the dict already has "
+                "data, start that attribute above the dict's largest value, in migrate"
             )
             refuse(kind, UnsafeCode(text))
 
