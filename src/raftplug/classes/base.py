@@ -39,7 +39,8 @@ def unchecked(function: F) -> F:
     """Decorator that exempts a function from the check for clocks, randomness and I/O.
 
     Functions that are called only from this one are exempt too.  Use it where the nondeterminism affects neither the
-    state nor a result, for example to measure a duration that is only logged.
+    state nor a result, for example to measure a duration that is only logged.  Also use it around a library call that
+    reads the clock only for other arguments than yours, as `dateutil.parser.parse` does for a partial date.
     """
     setattr(function, UNCHECKED, True)
     setattr(getattr(function, "__wrapped__", function), UNCHECKED, True)
