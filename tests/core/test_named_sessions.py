@@ -159,8 +159,9 @@ def pay(cluster, name, receipt_bytes=0):
 def test_retry_whose_result_was_evicted_raises_result_evicted_and_is_not_executed():
     with VirtualCluster(Bank, settings=raftplug.Settings(max_session_bytes=40_000)) as cluster:
         assert [pay(cluster, name, 7_000) for name in "abcdefgh"] == [*range(1, 9)]
-        with pytest.raises(ResultEvicted, match="sequence 1 of session 'a' was executed once") as raised:
-            pay(cluster, "a")
+        evicted = pytest.raises(ResultEvicted, match="sequence 1 of session 'a' was executed once")
+        with raftplug.Client(cluster.url, session="a") as client, evicted as raised:
+            client.propose(["pay", 0], sequence=1)
         assert raftplug.was_executed(raised.value) is True
         assert pay(cluster, "i") == 9
 

@@ -57,10 +57,10 @@ MUTANTS = (
         "Failure._resume",
         "self._execution.rewind()",
         "pass",
-        tests=(_CALLS + "exhausting_call_fails_with_its_cause_and_changes_nothing",),
+        tests=(_CALLS + "calls_in_the_same_batch_as_an_exhausting_call_take_effect_once",),
     ),
     Mutant(
-        "skip: a sealed call is skipped",
+        "skip: a follower stops at a sealed call",
         FAILURE,
         "Failure._recovers",
         "first <= verifier.sealed_by(self._raft.applicable())",
