@@ -132,6 +132,12 @@ def test_commands_escape_characters_that_the_output_encoding_lacks(redis, words)
     assert done.returncode == 0 and rb"\u6771\u4eac" in done.stdout, done.stderr
 
 
+def test_commands_escape_characters_in_an_ascii_locale(redis):
+    ascii_only = {"LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONIOENCODING": ""}
+    command = [*program(), "sql", "--group", "sqlite", "select * from t", *redis]
+    assert rb"\u6771\u4eac" in subprocess.check_output(command, env=os.environ | ascii_only)
+
+
 def test_sql_dump_is_utf_8_regardless_of_the_output_encoding(redis):
     command = [*program(), "sql", "dump", "-", "--group", "sqlite", *redis]
     assert KEY.encode() in subprocess.check_output(command, env=os.environ | LATIN_1)

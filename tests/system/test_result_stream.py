@@ -1,7 +1,9 @@
 """Only a command's result reaches standard output, whatever a plugin prints."""
 
+import ast
 import json
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -85,8 +87,39 @@ def test_output_printed_by_a_plugin_is_redirected_to_stderr(run, wrap):
     assert [done.stderr.count(word) for word in (b"import", b"hook", b"exit")] == [WAYS] * 3
 
 
-def test_plugin_command_can_write_its_result_to_stdout_by_any_method(run):
-    assert run("own").stdout.split() == [b"result"] * WAYS
+@pytest.mark.slow_cases
+@pytest.mark.parametrize("wrap", ["early", "Wrapper()", "io.TextIOWrapper(early.detach())", "open(1, 'w')"])
+def test_plugin_command_can_write_its_result_to_stdout_by_any_method(run, wrap):
+    assert run("own", WRAP=wrap).stdout.split() == [b"result"] * WAYS
+
+
+@pytest.mark.slow_cases
+@pytest.mark.parametrize("words", ["members list -h", "--help", "kv get --help", "own --help", "--version"])
+def test_help_and_version_are_printed_to_stdout_without_the_output_of_plugins(run, words):
+    printed = run(*words.split()).stdout
+    assert printed.startswith(b"raftplug " if words == "--version" else b"Usage: raftplug ")
+    assert not {b"import", b"hook", b"exit"} & set(printed.splitlines())
+
+
+@pytest.mark.slow
+def test_shell_completions_are_printed_to_stdout_without_the_output_of_plugins(run):
+    assert run(_RAFTPLUG_COMPLETE="bash_complete", COMP_WORDS="raftplug ow", COMP_CWORD="1").stdout == b"plain,own\n"
+
+
+def test_no_command_prints_its_result_to_sys_stdout():
+    # Such a result would go to stderr in a pipe, which tests that invoke a command in their own process cannot see.
+    root = Path(__file__).parents[2]
+    found = []
+    for path in [*root.glob("src/raftplug/cli/**/*.py"), *root.glob("plugins/*/src/**/*.py")]:
+        text = path.read_text()
+        for node in ast.walk(ast.parse(text)) if re.search(r"echo\(|\bprint\(|sys\.stdout", text) else ():
+            code = ast.unparse(node) if isinstance(node, ast.Call) else ""
+            is_print = code.startswith(
+                ("print(", "click.echo(", "click.secho(", "sys.stdout.write", "sys.stdout.buffer")
+            )
+            if is_print and not re.search(r"err=True|sys\.stderr|file=", code):
+                found.append(f"{path.relative_to(root)}:{node.lineno}")
+    assert found == [], "use raftplug.cli.echo"
 
 
 @pytest.mark.slow

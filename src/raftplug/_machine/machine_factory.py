@@ -20,7 +20,7 @@ from raftplug._machine.adapters import HOOK
 from raftplug._machine.state_machine import abilities
 from raftplug._util.faults import located
 from raftplug._util.foreign import is_interrupt
-from raftplug._util.reserved_stdout import keeping_reserved_stdout
+from raftplug._util.reserved_stdout import keeping_reserved_stdout, plugin_call
 from raftplug._util.signatures import signature_of
 from raftplug.errors import InvalidArgument, RaftplugError, UnknownMachine
 
@@ -144,7 +144,9 @@ def make(factory: Callable[..., Any], what: str, maker: str, **offered: Any) -> 
         InvalidArgument: the factory raised an exception, or did not return a state machine.
     """
     try:
-        machine = factory(**{name: offered[name] for name in (asked(factory) if offered else ()) if name in offered})
+        arguments = {name: offered[name] for name in (asked(factory) if offered else ()) if name in offered}
+        with plugin_call:
+            machine = factory(**arguments)
         abilities(machine)
     except RaftplugError as error:
         raise InvalidArgument(f"{what} of {maker}: {located(error)}") from error

@@ -1,9 +1,10 @@
-"""Keeps the command line's `sys.stdout` in place while a user's module is imported; see cli/result_stream.py."""
+"""Keeps plugins and state machines from printing into a third-party command's result; see cli/result_stream.py."""
 
 from __future__ import annotations
 
 import io
 import sys
+import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -20,15 +21,31 @@ class ReservedStdout(io.TextIOWrapper):
         return self.buffer
 
 
+class _PluginCall(threading.local):
+    """Marks a `with` block that calls a plugin's hook or factory.  What the block prints is not a command's result."""
+
+    depth = 0
+
+    def __enter__(self) -> None:
+        self.depth += 1
+
+    def __exit__(self, *exception: object) -> None:
+        self.depth -= 1
+
+
+plugin_call = _PluginCall()
+
+
 @contextmanager
 def keeping_reserved_stdout() -> Iterator[None]:
-    """Restore the command's `sys.stdout` after the `with` block, if an imported module has replaced it.
+    """Import a module as a `plugin_call`, and restore the command's `sys.stdout` if the module has replaced it.
 
     Otherwise the module's output would be mixed with the command's result, or the result would be lost.
     """
     before = sys.stdout
     try:
-        yield
+        with plugin_call:
+            yield
     finally:
         after = sys.stdout
         if isinstance(before, ReservedStdout) and after is not before and isinstance(after, io.TextIOWrapper):

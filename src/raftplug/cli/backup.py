@@ -90,7 +90,7 @@ def command(
     copying = Copying(cluster, groups, id, stale, placement if id is None else {})
     # On SIGTERM, clean up the unfinished file.  A stream has no such file, and a clean exit could block on its reader.
     with nullcontext() if streams else sigterm_raises(SystemExit(TERMINATED)):
-        done = copying.write(result_stream.binary() if streams else file, force)
+        done = copying.write(result_stream.stdout().buffer if streams else file, force)
     if stale:
         output.note("warning: no quorum has confirmed this backup, so it may lack the newest writes")
     if copying.no_cut:
@@ -105,11 +105,11 @@ def command(
             _record(cluster, {each["group"]: RecordBackup(each["index"]) for each in done}, placement)
     if as_json:
         cut = {"consistent_cut": not copying.no_cut, "no_cut": copying.no_cut or None}
-        click.echo(output.as_json({**done[0], **cut, "groups": done}), err=streams)
+        output.echo(output.as_json({**done[0], **cut, "groups": done}), err=streams)
     else:
         for each in done:
             line = "{file}: group {group} up to entry {index}, {bytes:,} bytes, {digest:.16}"
-            click.echo(line.format_map(each), err=streams)
+            output.echo(line.format_map(each), err=streams)
     if shortfall:
         raise Unavailable(f"the backup was written, but does not count: {shortfall}")
 
@@ -163,17 +163,17 @@ def _show_records(file: str, outcomes: dict[str, bool], as_json: bool) -> None:
     recorded = [group for group, is_recorded in outcomes.items() if is_recorded]
     others = [group for group, is_recorded in outcomes.items() if not is_recorded]
     if as_json:
-        click.echo(output.as_json({"file": file, "recorded": recorded, "not_recorded": others}))
+        output.echo(output.as_json({"file": file, "recorded": recorded, "not_recorded": others}))
         return
     if recorded:
-        click.echo(f"{file}: recorded by {listed(recorded)}")
+        output.echo(f"{file}: recorded by {listed(recorded)}")
     if others:
-        click.echo(
+        output.echo(
             f"{file}: not recorded by {listed(others)}: a group records backups only if its leader responds and has "
             "max_backup_age_ms set or keeps an archive"
         )
     if not outcomes:
-        click.echo(f"{file}: not recorded, because of --stale or --no-record")
+        output.echo(f"{file}: not recorded, because of --stale or --no-record")
 
 
 def _record_file(cluster: ManyGroups, file: str) -> dict[str, bool]:

@@ -214,7 +214,7 @@ def command(
     text = json.dumps(report.plain(), indent=1)
     try:
         if json_file == Path("-"):
-            click.echo(text)
+            output.echo(text)
         elif report.records:
             _show(report, has_table)
     finally:  # Save the figures even if the pipe is closed; print them even if a file cannot be written.
@@ -309,13 +309,13 @@ def _show(report: Report, has_table: bool) -> None:
     if has_table:
         _print(report)
     if lines := screen(report):
-        click.echo("\n" * has_table + "\n".join(lines))
-    click.echo()
+        output.echo("\n" * has_table + "\n".join(lines))
+    output.echo()
     footer = [*subject(report.machine), *caption(report.machine).split("; ")]
     if "state_machine" in report.machine:  # Scripts read it from the end of the last line.
         footer[-1] += f"; machine {report.machine['state_machine']}"
     for line in footer:
-        click.echo(_wrapped(line, sys.stdout))
+        output.echo(_wrapped(line, sys.stdout))
 
 
 def _print_by_level(records: list[Record]) -> None:
@@ -329,10 +329,10 @@ def _print_by_level(records: list[Record]) -> None:
         row = (record.name, record.core or output.MISSING, str(record.window or output.MISSING), *figures, record.unit)
         sections.setdefault(heading, []).append(row)
     for number, (heading, rows) in enumerate(sections.items()):
-        click.echo("\n" * bool(number) + heading)
+        output.echo("\n" * bool(number) + heading)
         width = max(len(row[0]) for row in rows)
         for what, core, window, median, low, high, unit in (("what", "core", "window", *_SPREAD, "unit"), *rows):
-            click.echo(f"  {what:{width}}  {core:6}  {window:>6}  {median:>7}  {low:>7}  {high:>7}  {unit}")
+            output.echo(f"  {what:{width}}  {core:6}  {window:>6}  {median:>7}  {low:>7}  {high:>7}  {unit}")
 
 
 def _compact(value: float) -> str:
@@ -361,17 +361,17 @@ def _print(report: Report) -> None:
         ]
         output.table(("level", "what", "core", "bytes", "window", *_SPREAD, "unit"), rows)
     if any(record.suite == "e2e" for record in report.records):
-        click.echo("\nLevel e2e runs over Redis; tcp and unix are the socket types used to connect to Redis.")
+        output.echo("\nLevel e2e runs over Redis; tcp and unix are the socket types used to connect to Redis.")
     if report.ratios:
-        click.echo()
+        output.echo()
         output.table(
             ("ratio", *_SPREAD),
             [(name, round(value, 2), *_range(report.ratio_runs[name])) for name, value in report.ratios.items()],
         )
         if any(record.suite == "comparison" for record in report.records):
-            click.echo(_TWO_KINDS_OF_RATIOS)
+            output.echo(_TWO_KINDS_OF_RATIOS)
     if report.promises:
-        click.echo()
+        output.echo()
         output.table(("who", "promises"), list(report.promises.items()))
 
 

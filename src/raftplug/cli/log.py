@@ -107,9 +107,9 @@ def _show_archive(directories: Sequence[Path], group: str, selection: _Selection
     line = f"{{:>{max(5, len(str(log.last)))}}}  {{:32}}  {{:13}}  {{}}"
     if as_json:
         head = output.as_json({"group": log.group, "first": log.first, "last": log.last, "entries": []})
-        click.echo(head.removesuffix("]}"), nl=False)
+        output.echo(head.removesuffix("]}"), nl=False)
     else:
-        click.echo(line.format("INDEX", "TIME", "KIND", "VALUE"))
+        output.echo(line.format("INDEX", "TIME", "KIND", "VALUE"))
     count = 0
     for entry in log.entries(selection.first, selection.since, selection.before):
         kind, value = _shown(entry.kind, entry.payload)
@@ -120,13 +120,13 @@ def _show_archive(directories: Sequence[Path], group: str, selection: _Selection
         if as_json:
             row = {"index": entry.index, "term": entry.term, "time": time, "kind": kind, "value": value}
             text = output.as_json(row | ({"note": note} if note else {}))
-            click.echo(f", {text}" if count else text, nl=False)
+            output.echo(f", {text}" if count else text, nl=False)
         else:
             text = output.searchable_json(_searchable(value))
-            click.echo(line.format(entry.index, time, kind, text) + (f"  ({note})" if note else ""))
+            output.echo(line.format(entry.index, time, kind, text) + (f"  ({note})" if note else ""))
         count += 1
     if as_json:
-        click.echo("]}")
+        output.echo("]}")
     elif not count:
         output.note(f"none of the archived entries {log.first} to {log.last} of group {log.group} matches")
         if selection.key is not None:
@@ -177,22 +177,22 @@ def _show_data_directory(data_dir: Path, group: str, selection: _Selection, as_j
         ends = {"snapshot": log.base_index, "last": log.last_index}
         skipped = {"skipped": record.skipped} if record.skipped else {}
         head = output.as_json({"group": group, **ends, **skipped, "entries": []})
-        click.echo(head.removesuffix("]}"), nl=False)
+        output.echo(head.removesuffix("]}"), nl=False)
         for count, row in enumerate(rows):
             note = {"note": notes[row[0]]} if row[0] in notes else {}
             entry = output.as_json(dict(zip(_COLUMNS, row, strict=True)) | note)
-            click.echo(f", {entry}" if count else entry, nl=False)
-        click.echo("]}")
+            output.echo(f", {entry}" if count else entry, nl=False)
+        output.echo("]}")
     else:
         line = f"{{:>{max(5, len(str(log.last_index)))}}}  {{:>{max(4, len(str(stored.term)))}}}  {{:13}}  {{}}"
-        click.echo(line.format(*map(str.upper, _COLUMNS)))
+        output.echo(line.format(*map(str.upper, _COLUMNS)))
         for index in record.skipped:
             if asked <= index < min(stored.first, end):
-                click.echo(line.format(index, "-", "transition", "(skipped; covered by the snapshot)"))
+                output.echo(line.format(index, "-", "transition", "(skipped; covered by the snapshot)"))
         for row in rows:
             remark = f"  ({notes[row[0]]})" if row[0] in notes else ""
             text = output.searchable_json(json.loads(output.as_json(row[3])))
-            click.echo(line.format(*row[:3], text) + remark)
+            output.echo(line.format(*row[:3], text) + remark)
         if asked > log.last_index:
             output.note(f"no entries to show: the log ends at {log.last_index}")
         elif asked < first:

@@ -200,7 +200,7 @@ def transfer(id: Id | None, target: options.Target, timeout: float, as_json: boo
         if as_json:
             output.emit_json({"leader": leader})
         else:
-            click.echo(f"{leader} leads")
+            output.echo(f"{leader} leads")
 
 
 _WHAT_IS_LOST: Final = """\
@@ -286,7 +286,7 @@ def recover(id: Id, data_dir: Path, unsafe: bool, force: bool, as_json: bool, **
         click.echo(
             "once the node is running, run `raftplug backup`: earlier backups belong to the old cluster", err=True
         )
-        click.echo(f"{id} is the only voter now: start it as before")
+        output.echo(f"{id} is the only voter now: start it as before")
 
 
 def _show(members: dict[str, list[Any]], as_json: bool) -> None:

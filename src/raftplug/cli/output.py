@@ -1,5 +1,8 @@
 """The output of commands: results on stdout, everything else on stderr.
 
+Commands print results only through this module: `print` and `click.echo` would end up on stderr if stdout is a pipe or
+a file (see `result_stream`).
+
 With --json, a command's last line on stdout is exactly one JSON object.  Control characters are removed from text that
 comes from other processes, since they could manipulate the terminal.  In a terminal, tables and sentences are laid out
 to fit its width (see `terminal`); a pipe gets one line per row or sentence.
@@ -21,7 +24,7 @@ from typing import Any, BinaryIO, Final, cast
 
 import click
 
-from raftplug.cli.result_stream import binary
+from raftplug.cli.result_stream import stdout
 from raftplug.cli.terminal import Column, escaped, escaped_line, table_lines, width_of, wrapped
 
 # Maps the Python argument names that appear in the library's error messages to the corresponding command-line options.
@@ -80,7 +83,7 @@ def readable_json(value: Any, indent: int | None = None) -> str:
 
 def searchable_json(value: Any, indent: int | None = None) -> str:
     """Like `readable_json`, but a UTF-8 pipe also gets printable characters unescaped, so that grep finds them."""
-    if codecs.lookup(sys.stdout.encoding or "ascii").name != "utf-8":
+    if codecs.lookup(stdout().encoding or "ascii").name != "utf-8":
         return json.dumps(value, indent=indent)
     text = json.dumps(value, indent=indent, ensure_ascii=False)
     return re.sub(r"[^\n -~]", lambda found: found[0] if found[0].isprintable() else json.dumps(found[0])[1:-1], text)
@@ -100,9 +103,20 @@ def with_first_advice(text: str) -> str:
     return text.replace("open a new client", "run the command again")
 
 
+def echo(text: str = "", *, nl: bool = True, err: bool = False) -> None:
+    """Print text that belongs to the result of a command on stdout, as `click.echo` does.
+
+    Args:
+        text: the text, which is not wrapped or escaped.
+        nl: end it with a newline.
+        err: print it on stderr instead.
+    """
+    click.echo(text, file=None if err else stdout(), nl=nl, err=err)
+
+
 def emit_json(obj: Any) -> None:
     """Print `obj` as JSON in one line on stdout: the last output of a command with --json."""
-    click.echo(as_json(obj))
+    echo(as_json(obj))
 
 
 def emit(value: Any, as_json: bool) -> None:
@@ -135,7 +149,7 @@ def details(lines: Sequence[str], *, err: bool = False) -> None:
     """Print the continuation lines of a message, such as list items, indented below its first line."""
     for line in lines:
         indent = "    " if line.startswith(" ") else "  "
-        click.echo(indent + clean(line), err=err)
+        echo(indent + clean(line), err=err)
 
 
 def note(text: str) -> None:
@@ -146,12 +160,12 @@ def note(text: str) -> None:
 def say(text: str) -> None:
     """Print a sentence on stdout: word-wrapped in a terminal, otherwise on one line."""
     lines = wrapped(clean(text), _width(), "  ") if is_terminal() else [clean(text)]
-    click.echo("\n".join(lines))
+    echo("\n".join(lines))
 
 
 def is_terminal() -> bool:
     """Whether stdout is a terminal, and not a pipe or a file."""
-    return sys.stdout is not None and sys.stdout.isatty()
+    return sys.stdout is not None and stdout().isatty()
 
 
 def table(header: Sequence[str], rows: Sequence[Sequence[Any]], optional: Sequence[str] = ()) -> None:
@@ -201,13 +215,13 @@ def binary_stdout() -> Iterator[BinaryIO]:
     A pipe or a file gets the bytes unchanged.  In a terminal, invalid UTF-8 and control characters other than tab and
     newline are shown as escapes such as `\\x1b`.
     """
-    sys.stdout.flush()
+    stdout().flush()
     if is_terminal():
         with _EscapingWriter() as writer:
             yield cast(BinaryIO, writer)
     else:
-        yield binary()
-    sys.stdout.flush()
+        yield stdout().buffer
+    stdout().flush()
 
 
 class _EscapingWriter(io.RawIOBase):
@@ -229,8 +243,8 @@ class _EscapingWriter(io.RawIOBase):
         super().close()
 
     def _show(self, text: str) -> None:
-        encoding = sys.stdout.encoding or "utf-8"
-        sys.stdout.write(escaped(text).encode(encoding, "backslashreplace").decode(encoding))
+        encoding = stdout().encoding or "utf-8"
+        stdout().write(escaped(text).encode(encoding, "backslashreplace").decode(encoding))
 
 
 @contextmanager
@@ -296,7 +310,7 @@ def _columns(
 def _print_table(columns: Sequence[Column], optional: Sequence[str] = ()) -> None:
     lines = table_lines(columns, _width(), optional) if is_terminal() else _piped_lines(columns)
     for line in lines:
-        click.echo(line)
+        echo(line)
 
 
 def _piped_lines(columns: Sequence[Column]) -> Iterator[str]:

@@ -306,7 +306,7 @@ def new(name: str, kind: str) -> None:
     new_plugin.write(directory, kind)
     # Without "./", pip would look for a package of that name.  `join` leaves an absolute path unchanged.
     requirement = shlex.quote(f"{os.path.join('.', directory)}[test]")
-    click.echo(f"created {directory}; next: pip install -e {requirement} && pytest {shlex.quote(str(directory))}")
+    output.echo(f"created {directory}; next: pip install -e {requirement} && pytest {shlex.quote(str(directory))}")
 
 
 def _listing(plugins: Plugins) -> list[dict[str, Any]]:

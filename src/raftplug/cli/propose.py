@@ -214,7 +214,7 @@ class _Load:
                 }
             )
         elif error is None:
-            click.echo(f"{self._acknowledged} acknowledged, {self._lines} lines, session {output.clean(session)}")
+            output.echo(f"{self._acknowledged} acknowledged, {self._lines} lines, session {output.clean(session)}")
         if error is None:
             return
         where = f"line {self._failed_line}: " if self._failed_line is not None else ""

@@ -206,10 +206,10 @@ def _show_plan(report: Report) -> None:
     if not lines and not verdict:
         return
     scope = f", without {_counted(report.failed_objects, 'failed object')}" if report.failed_objects else ""
-    click.echo(f"\nPlan for {report.group}{scope}:{verdict}")
+    output.echo(f"\nPlan for {report.group}{scope}:{verdict}")
     for line in lines:
         # Escape control characters, but do not collapse spaces: they may be all that differs between two values.
-        click.echo("".join(each if each.isprintable() else ascii(each)[1:-1] for each in line))
+        output.echo("".join(each if each.isprintable() else ascii(each)[1:-1] for each in line))
 
 
 def _change_lines(plan: list[Change], is_keyed: bool) -> Iterator[str]:

@@ -205,12 +205,12 @@ def command(
     else:
         members = ", ".join(map(str, peers))
         if isinstance(point, datetime):
-            click.echo(f"restored the state before {shown_point}")
+            output.echo(f"restored the state before {shown_point}")
         for each in groups:
             when = f" at {each['time']}, {each['replayed']:,} replayed" if archives else ""
             if "next_time" in each:  # A jump shows a wrong clock.
                 when += f"; the next entry is dated {each['next_time']}"
-            click.echo(f"{data_dir}: node {id} of {members}, group {each['group']} up to entry {each['index']}{when}")
+            output.echo(f"{data_dir}: node {id} of {members}, group {each['group']} up to entry {each['index']}{when}")
         if archives and len(peers) > 1:
             others = (
                 f"restore {shlex.quote(save)} without --archive"
@@ -218,9 +218,9 @@ def command(
                 else "the restore must end at the entry numbers shown above (or replay once with --save, and restore "
                 "that file there)"
             )
-            click.echo(f"on the other hosts, {others}")
-        click.echo("once the cluster is running, run `raftplug backup`: earlier backups belong to the old cluster")
-        click.echo(f"start it: {_start_command(id, data_dir, machines)}")
+            output.echo(f"on the other hosts, {others}")
+        output.echo("once the cluster is running, run `raftplug backup`: earlier backups belong to the old cluster")
+        output.echo(f"start it: {_start_command(id, data_dir, machines)}")
 
 
 def _check_backups(only: Collection[str], backups: Sequence[Backup]) -> None:

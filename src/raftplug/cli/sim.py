@@ -160,8 +160,8 @@ def command(
         output.table(("fault", "times", "what"), [(name, counted[name], text) for name, text in kinds.items()])
         output.table(("path", "times", "what"), [(name, times, PATHS[name]) for name, times in paths.items()])
         if deployments:
-            click.echo(f"{answers:,} answers")
-        click.echo(f"{len(numbers):,} seeds, {total:,} events, {rate:,} a second; violations: {len(failing)}")
+            output.echo(f"{answers:,} answers")
+        output.echo(f"{len(numbers):,} seeds, {total:,} events, {rate:,} a second; violations: {len(failing)}")
     if failing:
         raise click.exceptions.Exit(1)
 

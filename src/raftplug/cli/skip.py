@@ -82,5 +82,5 @@ def command(data_dirs: tuple[Path, ...], group: str, entries: tuple[int, ...], f
         return
     named = ", ".join(map(str, sorted(set(entries))))
     for data_dir, identity, _ in marked:
-        click.echo(f"{data_dir}: node {identity.node}, group {group}: marked entry {named}")
-    click.echo("do the same for every other member, then start the nodes")
+        output.echo(f"{data_dir}: node {identity.node}, group {group}: marked entry {named}")
+    output.echo("do the same for every other member, then start the nodes")

@@ -182,7 +182,7 @@ def _show_traffic(status: dict[str, Any]) -> None:
 def _gap() -> None:
     """Print an empty line between two sections, in a terminal only."""
     if output.is_terminal():
-        click.echo()
+        output.echo()
 
 
 def _show_nodes(status: dict[str, Any], optional: Sequence[str] = ()) -> None:
@@ -251,7 +251,7 @@ def _show_groups(status: dict[str, Any], optional: Sequence[str] = ()) -> None:
     if groups:
         output.table(_OF_GROUPS, [_group(each) for each in groups], optional)
     if groups and (more := (status.get("group_count") or 0) - len(groups)) > 0:
-        click.echo(f"and {more:,} more groups")
+        output.echo(f"and {more:,} more groups")
     if stopped := [each["name"] for each in groups if each["state"] == "not started"]:
         output.say(f"not started: {', '.join(stopped)}. {_NOT_STARTED}")
     explained = {each.code for node in status["nodes"] for each in problems_in(node)}

@@ -10,6 +10,7 @@ import pluggy
 
 from raftplug import hooks
 from raftplug._util.foreign import described, is_interrupt, log_raised
+from raftplug._util.reserved_stdout import plugin_call
 from raftplug._util.signatures import signature_of
 from raftplug.plugins.checks import EVENTS
 from raftplug.plugins.manager import Manager, Record
@@ -30,7 +31,8 @@ class Observer:
         """Call the hook function with the arguments that it accepts.  An exception is reported, not propagated."""
         try:
             keywords = {key: arguments[key] for key in self._keywords if key in arguments}
-            self._function(*[arguments[key] for key in self._positional], **keywords)
+            with plugin_call:
+                self._function(*[arguments[key] for key in self._positional], **keywords)
         except BaseException as error:
             if is_interrupt(error):
                 raise

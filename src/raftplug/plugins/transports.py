@@ -12,6 +12,7 @@ from raftplug import hooks, urls
 from raftplug._base.settings import Settings
 from raftplug._util.faults import located
 from raftplug._util.foreign import is_interrupt, trace_of, type_name
+from raftplug._util.reserved_stdout import plugin_call
 from raftplug.errors import InvalidArgument, RaftplugError, TransportError
 from raftplug.plugins.manager import Record
 from raftplug.transport.message_size import room_in_messages
@@ -59,7 +60,8 @@ vars(_open_memory).update(check_url=_check_memory)
 def open_checked(plugin: Record, factory: Callable[..., Any], scheme: str, url: str, options: dict[str, Any]) -> Any:
     """Call a transport's factory, and validate the result.  Raises the same errors as `Plugins.open_cluster`."""
     try:
-        cluster = factory(url, **options)
+        with plugin_call:
+            cluster = factory(url, **options)
     except BaseException as error:
         if is_interrupt(error):
             raise

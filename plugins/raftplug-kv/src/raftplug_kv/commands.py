@@ -14,7 +14,7 @@ from typing import Any, Final
 import click
 
 from raftplug import Client, Settings, reading
-from raftplug.cli import Target, binary_stdout, emit, parse_json, request_options
+from raftplug.cli import Target, binary_stdout, echo, emit, parse_json, request_options
 from raftplug.errors import InvalidArgument, QueryFailed, TooLarge
 from raftplug.kit.ops import short
 from raftplug_kv import client as calls
@@ -261,7 +261,7 @@ def watch(
                     emit(_event(event), True)
                 else:
                     what = "delete" if event.is_delete else "put   "
-                    click.echo(f"{event.kv.mod_revision:>8}  {what}  {_shown(event.kv.key)}  {_shown(event.kv.value)}")
+                    echo(f"{event.kv.mod_revision:>8}  {what}  {_shown(event.kv.key)}  {_shown(event.kv.value)}")
                 if number == count:
                     return
         except QueryFailed as error:

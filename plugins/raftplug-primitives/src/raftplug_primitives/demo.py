@@ -21,9 +21,8 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-import click
-
 from raftplug import Client
+from raftplug.cli import echo
 from raftplug.errors import InvalidArgument
 from raftplug_primitives.errors import LockLost
 from raftplug_primitives.locks import Lock
@@ -206,13 +205,13 @@ def demo(url: str | None, svg: Path | None, as_json: bool) -> None:
     runs = []
     with stage(url) as address:
         for kind, name in KINDS.items():
-            click.echo(f"{name}, with a TTL of {TTL_S:g} s", err=as_json)
+            echo(f"{name}, with a TTL of {TTL_S:g} s", err=as_json)
             for event in play(kind, address):
                 if isinstance(event, Run):
                     runs.append(event)
-                    click.echo(f"          {_outcome(event)}\n", err=as_json)
+                    echo(f"          {_outcome(event)}\n", err=as_json)
                 else:
-                    click.echo(told(event), err=as_json)
+                    echo(told(event), err=as_json)
     if svg is not None:
         draw(runs, svg)
     if as_json:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from raftplug import reading
-from raftplug.cli import Target, binary_stdout, emit, request_options
+from raftplug.cli import Target, binary_stdout, echo, emit, request_options
 from raftplug.outcomes import may_take_effect
 from raftplug_queue.machine.requests import MAX_BODY, MAX_U32, PRIORITY, TTR_S
 
@@ -95,7 +95,7 @@ def stats(tube: str | None, target: Target, timeout: float, as_json: bool) -> No
     used = [{"quota_used_by": kind, "count": count, "bytes": size} for kind, (count, size) in usage.items()]
     emit({"tubes": rows, "usage": used} if as_json else rows, as_json)
     if not as_json and any(each["count"] for each in used):
-        click.echo()
+        echo()
         emit(used, False)
 
 

@@ -9,9 +9,7 @@ import time
 from collections.abc import Collection, Mapping
 from typing import TYPE_CHECKING, Any, Final, Literal
 
-import click
-
-from raftplug.cli import terminal
+from raftplug.cli import output, terminal
 
 if TYPE_CHECKING:
     from raftplug.cli.demo.workload import Load
@@ -86,7 +84,7 @@ class Screen:
         if self._live is not None:
             self._live.console.print(line, markup=False, highlight=False, emoji=False, soft_wrap=True)
         else:
-            click.echo(line, err=self._to_stderr)
+            output.echo(line, err=self._to_stderr)
 
     def close(self) -> None:
         """Restore the terminal.  May be called twice."""

@@ -153,9 +153,9 @@ def _print_differences(seen: Preview, to_stderr: bool) -> None:
         for sign, side in (("-", "before"), ("+", "after")):
             if side in difference:
                 value = output.readable_json(json.loads(difference[side]))
-                click.echo(f"{sign} {output.clean(difference['path'])}: {value}", err=to_stderr)
+                output.echo(f"{sign} {output.clean(difference['path'])}: {value}", err=to_stderr)
     for change in seen.type_changes:
-        click.echo(output.clean("! {path} changes its type from {before} to {after}".format(**change)), err=to_stderr)
+        output.echo(output.clean("! {path} changes its type from {before} to {after}".format(**change)), err=to_stderr)
 
 
 def _as_data(difference: dict[str, str]) -> dict[str, Any]:

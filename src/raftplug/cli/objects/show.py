@@ -34,4 +34,4 @@ def command(target: options.Target, timeout: float, as_json: bool, name: str | N
     if as_json:
         output.emit_json(shown)
     else:
-        click.echo(output.readable_json(shown, indent=2))
+        output.echo(output.readable_json(shown, indent=2))

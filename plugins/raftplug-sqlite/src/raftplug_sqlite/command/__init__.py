@@ -7,7 +7,7 @@ from typing import IO
 import click
 
 from raftplug import Consistency
-from raftplug.cli import Target, emit, request_options
+from raftplug.cli import Target, echo, emit, request_options
 from raftplug.errors import QueryFailed, TransitionFailed
 from raftplug.facade import sync
 from raftplug.kit.groups import require_machine
@@ -80,7 +80,7 @@ def sql(
                 emit(transactions.kill(client, name, timeout), as_json)
             elif action == "transactions":
                 rows = transactions.listed(client, timeout)
-                emit(rows, as_json) if rows or as_json else click.echo("no transaction is open")
+                emit(rows, as_json) if rows or as_json else echo("no transaction is open")
             elif action == "dump":
                 if summary := files.dump(database, name, kind, replace, tables, consistency):
                     emit(summary, as_json)

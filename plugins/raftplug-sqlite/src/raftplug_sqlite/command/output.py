@@ -14,7 +14,7 @@ from typing import Any, Final
 import click
 from apsw.unicode import text_width
 
-from raftplug.cli import emit_table
+from raftplug.cli import echo, emit_table
 
 _MEASURED_ROWS: Final = 200
 _WIDEST: Final = 60  # A longer value is printed in full, but does not widen its column.
@@ -31,7 +31,7 @@ def print_table(columns: Sequence[str], rows: Iterable[Sequence[Any]]) -> None:
         max(min(text_width(_cell(value)), _WIDEST) for value in column) for column in zip(columns, *first, strict=True)
     ]
     for row in chain([columns, ["-" * width for width in widths]], first, rest):
-        click.echo("  ".join(map(_padded, row, widths)).rstrip())
+        echo("  ".join(map(_padded, row, widths)).rstrip())
 
 
 def _print_pages(columns: Sequence[str], rows: Iterator[Sequence[Any]]) -> None:
@@ -43,15 +43,15 @@ def _print_pages(columns: Sequence[str], rows: Iterator[Sequence[Any]]) -> None:
         page = list(islice(rows, _MEASURED_ROWS))
         if not page:
             return
-        click.echo()
+        echo()
 
 
 def print_json(columns: Sequence[str], rows: Iterable[Sequence[Any]]) -> None:
     """Print a result as a JSON object on a single line."""
-    click.echo(f'{{"columns": {json.dumps(columns)}, "rows": [', nl=False)
+    echo(f'{{"columns": {json.dumps(columns)}, "rows": [', nl=False)
     for count, row in enumerate(rows):
-        click.echo(", " * bool(count) + json.dumps(list(map(_plain, row))), nl=False)
-    click.echo("]}")
+        echo(", " * bool(count) + json.dumps(list(map(_plain, row))), nl=False)
+    echo("]}")
 
 
 def printable(text: str) -> str:
