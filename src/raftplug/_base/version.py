@@ -8,3 +8,4 @@ try:
     VERSION = version("raftplug")
 except PackageNotFoundError:  # Run from a source tree that is not installed.
     VERSION = "0"
+__version__ = VERSION  # The name under which `raftplug` exports it.

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
-from raftplug import hookimpl
+from raftplug import hookimpl, lazy
 
 if TYPE_CHECKING:
     import click
@@ -23,32 +22,15 @@ if TYPE_CHECKING:
     from raftplug_queue.stats import TubeStats as TubeStats
 
 _HOMES = {
-    "AsyncJob": "job",
-    "AsyncJobs": "jobs",
-    "Draining": "errors",
-    "Job": "job",
-    "JobInfo": "stats",
-    "JobLost": "errors",
-    "Jobs": "jobs",
-    "NoJob": "errors",
-    "TubeStats": "stats",
-    "WorkQueue": "machine.queue",
+    "raftplug_queue.errors": ["Draining", "JobLost", "NoJob"],
+    "raftplug_queue.job": ["AsyncJob", "Job"],
+    "raftplug_queue.jobs": ["AsyncJobs", "Jobs"],
+    "raftplug_queue.machine.queue": ["WorkQueue"],
+    "raftplug_queue.stats": ["JobInfo", "TubeStats"],
 }
-__all__ = [*_HOMES]
-
-
-def _public(name: str) -> Any:
-    """Import and return a public name of this package, on its first use.
-
-    The import is deferred because every raftplug process loads this module, so loading it must be cheap.
-    """
-    if name not in _HOMES:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(import_module(f"{__name__}.{_HOMES[name]}"), name)
-
-
-if not TYPE_CHECKING:  # A type checker would accept every name of a module with `__getattr__`.
-    __getattr__ = _public
+if not TYPE_CHECKING:
+    __all__ = sorted(name for names in _HOMES.values() for name in names)
+    __getattr__, __dir__ = lazy.exports(__name__, _HOMES)
 
 
 def _machine() -> WorkQueue:
