@@ -5,6 +5,7 @@ import re
 import subprocess
 import sys
 import textwrap
+import tomllib
 from pathlib import Path
 
 import pytest
@@ -256,13 +257,18 @@ def test_write_a_transport_steps_end_in_a_working_cluster(tmp_path):
     assert output.endswith("\ngreen\n")
 
 
-def test_each_problem_code_links_to_a_manual_section_that_mentions_the_code():
+def test_production_guide_shows_the_configuration_file_in_deploy():
+    (shown,) = blocks((DOCS / "operations.md").read_text(), "toml")
+    assert tomllib.loads(shown) == tomllib.loads((ROOT / "deploy" / "raftplug.toml").read_text())
+
+
+def test_each_problem_code_has_its_remedy_and_links_only_to_a_section_that_mentions_the_code():
     for code, (_, remedy) in CODES.items():
         entry = " ".join(section("reference/problems.md", code).split())
         assert remedy in entry
-        heading, page = re.search(r"See \[(.*)\]\(\.\./(.*)#", entry).groups()
-        text = (DOCS / page).read_text().partition(f"## {heading}\n")[2].partition("\n##")[0]
-        assert f"`{code}`" in text, f"{page} does not explain {code} under {heading!r}"
+        for heading, page in re.findall(r"See \[(.*)\]\(\.\./(.*)#", entry):
+            text = (DOCS / page).read_text().partition(f"## {heading}\n")[2].partition("\n##")[0]
+            assert f"`{code}`" in text, f"{page} does not explain {code} under {heading!r}"
 
 
 @pytest.mark.slow

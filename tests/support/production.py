@@ -46,6 +46,23 @@ def server(tmp_path):
         yield server
 
 
+def write_configuration(root, url):
+    """Write the manual's configuration file and Redis URL to `root`, for hosts that share that folder and one address.
+
+    Each node's data directory is named after its id, and no node serves HTTP.
+    """
+    text = section("operations.md", "First start").split("```toml\n")[1].split("```")[0]
+    text = re.sub(r"(?m)^serve = .*\n", "", localized(text, root, "${id}"))
+    (root / "raftplug.toml").write_text(text)
+    (root / "redis.url").write_text(url)
+
+
+def localized(text, root, host):
+    """Replace the manual's paths with those of `host` under `root`."""
+    text = text.replace("/var/lib/raftplug/data", f"{root}/{host}")
+    return re.sub("/var/lib/raftplug|/etc/raftplug", str(root), text)
+
+
 class Production(contextlib.ExitStack):
     """Nodes on the configuration file of docs/operations.md, and an operator's shell.  All hosts share `root`."""
 
@@ -58,13 +75,9 @@ class Production(contextlib.ExitStack):
 
     def __enter__(self):
         self.url = self.enter_context(restricted_redis(self.root)).url
-        text = section("operations.md", "First start").split("```toml\n")[1].split("```")[0]
-        self.file.write_text(self._localized(re.sub(r'redis = ".*"', f'redis = "{self.url}"', text)))
+        write_configuration(self.root, self.url)
         (self.root / "cluster.key").write_text(CLUSTER_KEY)
         return self
-
-    def _localized(self, text):
-        return re.sub("/var/lib/raftplug|/etc/raftplug", str(self.root), text)
 
     def connect(self, group="default", **options):
         return Client(self.url, group, **{"key": CLUSTER_KEY, **options})
@@ -73,15 +86,15 @@ class Production(contextlib.ExitStack):
         """Run a command in this process, and return its output."""
         return succeeded(invoke(*words, **self.config)).stdout
 
-    def paste(self, script):
-        """Run lines of the manual until their first error."""
-        command = ["bash", "-ec", _COMMAND + self._localized(script)]
+    def paste(self, script, host="n1"):
+        """Run lines of the manual on a host, until their first error."""
+        command = ["bash", "-ec", _COMMAND + localized(script, self.root, host)]
         options = {"cwd": self.root, "env": os.environ | self.config, "timeout": 4 * PATIENCE_S}
         return subprocess.run(command, capture_output=True, text=True, **options)
 
     def launch(self, id, script):
         """Run lines of the manual that end by starting the node `id`."""
-        script = f"cd {shlex.quote(str(self.root))}\n{_COMMAND}{self._localized(script)}"
+        script = f"cd {shlex.quote(str(self.root))}\n{_COMMAND}{localized(script, self.root, id)}"
         self.nodes[id] = node = Process(self.root / "logs", program=["bash", "-ec", script], **self.config)
         self.callback(node.end)
         return node

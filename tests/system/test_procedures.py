@@ -45,8 +45,8 @@ class Operator(Production):
         with self.connect(**options) as client:
             return KV(client, PATIENCE_S).get(b"color").decode()
 
-    def follow(self, *scripts):
-        return "".join(succeeded(self.paste(script)).stdout for script in scripts)
+    def follow(self, *scripts, host="n1"):
+        return "".join(succeeded(self.paste(script, host)).stdout for script in scripts)
 
     def settle(self):
         """Wait until the running nodes are the voters of each group, and have all of its log."""
@@ -67,7 +67,7 @@ class Operator(Production):
 
     def move_away(self, *ids):
         """Follow step 1 of a restore.  Returns the new name of each data directory, as the step prints it."""
-        names = {id: re.search(rf"{id}\.old-\w+", self.follow(on(id, blocks(RESTORE)[0])))[0] for id in ids}
+        names = {id: re.search(rf"{id}\.old-\w+", self.follow(blocks(RESTORE)[0], host=id))[0] for id in ids}
         for name in names.values():
             assert (self.root / name / "raftplug.journal").exists()
         return names
@@ -87,10 +87,10 @@ class Operator(Production):
         self.stop()
         script = blocks(RESTORE)[-1]
         for id, name in old.items():
-            self.launch(id, re.sub(rf"{id}\.old-\w+", name, on(id, script)))
+            self.launch(id, re.sub(r"data\.old-\w+", name, on(id, script)))
         self.settle_leaders()
         for id in set(PEERS) - set(old):
-            self.follow(on(id, script.partition(" &&")[0]))
+            self.follow(script.partition(" &&")[0], host=id)
             self.start(id)
         self.settle()
 

@@ -14,6 +14,8 @@ import apsw
 from raftplug.errors import MissingDependency
 from raftplug_sqlite.texts import quoted
 
+__all__ = ["Function"]
+
 ENTRY_POINTS: Final = "raftplug_sqlite.functions"
 Charge = Callable[[int], None]
 _CALL_STEPS: Final = 20
