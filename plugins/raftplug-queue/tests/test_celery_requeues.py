@@ -58,3 +58,42 @@ def test_message_that_is_out_of_attempts_stays_buried():
     queue.reserve(5, untimed=True)
     queue("release", id=1, lease=1, ticket=5)
     assert queue.job() == "buried"
+
+
+def outlive_leases(queue, leases):
+    """Let workers reserve the first job in turn, and lose their leases.  Return their acknowledgements."""
+    acknowledgements = []
+    for lease in leases:
+        queue("grant", lease=lease, ttl=S)
+        (id,) = queue.reserve(1, lease=lease, untimed=True)
+        acknowledgements.append({"id": id, "lease": lease, "ticket": 1})
+        queue.elapse(2)
+        queue.reload()
+    return acknowledgements
+
+
+@pytest.mark.parametrize("worker", [0, 4, 6])
+@pytest.mark.parametrize("is_held_back", [False, True])
+def test_worker_that_outlives_its_lease_can_finish_a_message_that_has_moved(worker, is_held_back):
+    queue = queue_at(5, "a")
+    late = outlive_leases(queue, range(10, 17))[worker]
+    assert not queue("delete", **late) and not queue("delete", **late | {"lease": 1}, late=True)
+    assert queue("bury", **late, hold_back=is_held_back) == is_held_back
+    assert queue("delete", **late, late=True) != is_held_back
+    jobs = queue.machine.store.tube("a")
+    assert jobs.jobs == len(jobs.buried) == is_held_back
+
+
+def test_only_the_latest_moves_are_remembered_and_only_for_a_day(monkeypatch):
+    monkeypatch.setattr("raftplug_queue.machine.moves._SLOTS", 2)
+    queue = queue_at(5, "a")
+    forgotten, *_ = outlive_leases(queue, range(10, 20))
+    other = queue.put()
+    assert len(queue.machine.values) == 2 and not queue("delete", **forgotten, late=True)
+    queue.elapse(86_400)
+    assert len(queue.machine.values) == 0 and queue.job(id=other) == "ready"
+
+
+def test_expire_is_refused_in_old_log_entries():
+    with pytest.raises(ValueError, match="expire"):
+        queue_at(4, "")("expire", key="k", ttl=S)

@@ -9,6 +9,7 @@ routes.py    bindings from exchanges to tubes
 expiries.py  tubes that are deleted when nobody uses them
 receipts.py  the outcomes of each publisher's last batch, which make its retries harmless
 values.py    task results and the parts of large messages, which expire
+moves.py     the new ids of messages that were requeued often
 chords.py    Celery's chords: a callback runs once all tasks of a group have a result
 room.py      which messages may exceed the quota
 views.py     query handlers and gauges

@@ -40,7 +40,7 @@ from raftplug.kit.batching import apply_each
 from raftplug.kit.ops import Ops
 from raftplug.kit.state import digest_of, hashed, read_stream, write_stream
 from raftplug_queue.errors import Draining, LeaseExpired
-from raftplug_queue.machine import _old_data, examples, load, requests, values, views
+from raftplug_queue.machine import _old_data, examples, load, moves, requests, values, views
 from raftplug_queue.machine.chords import member_key
 from raftplug_queue.machine.expiries import Expiry
 from raftplug_queue.machine.holders import LAZY, UNTIMED, Holder
@@ -570,6 +570,10 @@ class WorkQueue(QueueState, StateMachine):
             job.priority = priority
         return job
 
+    def _late_job(self, id: int) -> Record | None:
+        """Return a working copy of the job that a worker knew by this id before its lease ended, or None."""
+        return self.store.get(moves.current_id(self.values, id))
+
     def _on_start(self, at: ApplyContext, id: int, lease: int, ticket: int, once: bool) -> bool:
         """Record that a worker starts a job, which counts the attempt.  Return whether the ticket holds the job.
 
@@ -593,12 +597,12 @@ class WorkQueue(QueueState, StateMachine):
         With `late`, a worker whose lease has ended may delete the job even if another worker holds it by now: the work
         is done, and should not be repeated.
         """
-        job = self.store.get(id)
+        is_late = late and lease not in self.holders.leases
+        job = self._late_job(id) if is_late else self.store.get(id)
         if job is None:
             return False
         if job.state == RESERVED:
             is_owner = job.lease == lease and job.ticket == ticket
-            is_late = late and lease not in self.holders.leases
             if not (is_owner or is_late):
                 return False
         # A task can bury its own job so that it is run again later, which sets HELD_BACK.  The worker's acknowledgement
@@ -649,7 +653,7 @@ class WorkQueue(QueueState, StateMachine):
         # From version 3 on, a worker's `delete` is accepted even after its lease has ended.  So `hold_back` must be
         # accepted then too, or the job could not be protected from that `delete`.
         is_late = hold_back and self.agreed > 2 and lease not in self.holders.leases
-        job = self.store.get(id) if is_late else self._held_job(id, lease, ticket, priority)
+        job = self._late_job(id) if is_late else self._held_job(id, lease, ticket, priority)
         if job is None:
             return False
         self._leave_state(job)
@@ -801,7 +805,10 @@ class WorkQueue(QueueState, StateMachine):
                 self._on_cancel(at, lease, [ticket], unused=False)
         # A task that kills its whole worker takes the prefetched ones with it.  Reverse them, so that those run first.
         for id in reversed(messages):
-            self._make_way(self.store.at(id))
+            job = self.store.at(id)
+            self._make_way(job)
+            if job.id != id:
+                moves.record(self.values, id, job.id, self._now)
         if not holder.jobs:
             self._unpin(holder, heapq.nsmallest(_MAX_WORK, holder.pins))
             if not holder.pins:

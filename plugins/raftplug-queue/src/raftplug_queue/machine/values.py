@@ -1,11 +1,12 @@
 """A key-value store with expiry inside the queue, for task results, chords, and large bodies uploaded in parts.
 
-It holds three kinds of values, which are distinguished by the type of `Value.note`:
+It holds four kinds of values, which are distinguished by the type of `Value.note`:
 
 - The *result* of a task.  The note is a bool: whether the result is final.
 - *Staged parts* of a result or message that is too large for one transition.  They are sent one by one, and a final
   request claims them.  The note is an int: the number of jobs that use the parts as their body.
 - Chords, whose note is a tuple, and their members, whose note is a str; see chords.py.
+- The new ids of messages that have moved, whose note is a tuple too; see moves.py.
 """
 
 from __future__ import annotations
