@@ -51,6 +51,15 @@ def test_task_that_kills_its_whole_worker_lets_the_prefetched_and_waiting_tasks_
     assert deliveries == ["abc"] * 5 + [last]
 
 
+def test_unused_delivery_keeps_its_place_even_after_many_requeues():
+    queue = queue_at(5, "a")
+    requeued(queue, 6)
+    queue.put(body=b"b")
+    (id,) = queue.reserve(7, untimed=True)
+    queue("release", id=id, lease=1, ticket=7, unused=True)
+    assert queue.reserve(8) == [id]
+
+
 def test_message_that_is_out_of_attempts_stays_buried():
     queue = queue_at(5, "")
     queue.put(attempts=5)
@@ -92,6 +101,12 @@ def test_only_the_latest_moves_are_remembered_and_only_for_a_day(monkeypatch):
     assert len(queue.machine.values) == 2 and not queue("delete", **forgotten, late=True)
     queue.elapse(86_400)
     assert len(queue.machine.values) == 0 and queue.job(id=other) == "ready"
+
+
+def test_expire_leaves_the_parts_of_a_large_message_alone():
+    queue = queue_at(5, "")
+    queue("stage", key="k", number=0, data=b"x")
+    assert not queue("expire", key="k", ttl=0) and queue.machine.values.get("k")
 
 
 def test_expire_is_refused_in_old_log_entries():
