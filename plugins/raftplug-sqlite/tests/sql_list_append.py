@@ -14,6 +14,7 @@ The seed chooses the operations and the faults, but the timing varies from run t
 import argparse
 import graphlib
 import itertools
+import math
 import random
 import sqlite3
 import sys
@@ -53,11 +54,15 @@ class Transaction:
     Attributes:
         operations: ("read", key, a tuple of numbers) or ("append", key, a number), in order.
         outcome: "committed", "failed", or "unknown" if the commit got no response.
+        locked: when its first locking read began, by `time.monotonic`.
+        ended: when it ended.
     """
 
     operations: list = field(default_factory=list)
     outcome: str = "committed"
     is_long: bool = False
+    locked: float = field(default=math.inf, repr=False)
+    ended: float = field(default=math.inf, repr=False)
 
     def of_kind(self, kind):
         return [(key, value) for each, key, value in self.operations if each == kind]
@@ -150,7 +155,9 @@ def transact(db, rng, keys, numbers, is_long, locking):
                 time.sleep(1.3 * PATIENCE)
             key = rng.choice(keys)
             if rng.random() < 0.6:
-                [(text,)] = db.execute(READ + FOR_UPDATE * (rng.random() < locking), [key])
+                if locks := rng.random() < locking:
+                    record.locked = min(record.locked, time.monotonic())
+                [(text,)] = db.execute(READ + FOR_UPDATE * locks, [key])
                 record.operations.append(("read", key, numbers_in(text)))
             else:
                 record.operations.append(("append", key, number := next(numbers)))
@@ -160,6 +167,7 @@ def transact(db, rng, keys, numbers, is_long, locking):
     except sqlite3.OperationalError as error:
         record.outcome = "unknown" if is_committing and isinstance(error, CommitUnknown) else "failed"
         db.rollback()
+    record.ended = time.monotonic()
     return record
 
 
@@ -174,22 +182,26 @@ def run_client(url, level, locking, seed, serials, numbers, history, is_over):
 
 
 def disturb(cluster, fault, rng):
+    """Inject a fault, and return a time at which it was in effect."""
     ids = sorted(cluster.nodes)
     if "all" not in fault:
         ids = [cluster.leader() if "leader" in fault else rng.choice(ids)]
     if "pause" in fault:
         with cluster.paused(*ids):
+            began = time.monotonic()
             time.sleep(rng.uniform(1, 3))
-        return
+        return began
     cluster.kill(*ids)
+    began = time.monotonic()
     for id in ids:
         cluster.start(id)
     cluster.wait_for(*ids)
+    return began
 
 
 def run(level, seconds, seed=0, locking=LOCKING_SHARE):
     """Record a history with every kind of fault, for at least `seconds`.  Return its anomalies and some counts."""
-    rng, history, is_over = random.Random(seed), [], threading.Event()
+    rng, history, failovers, is_over = random.Random(seed), [], [], threading.Event()
 
     def commits():
         return [each for each in history if each.outcome == "committed"]
@@ -209,7 +221,9 @@ def run(level, seconds, seed=0, locking=LOCKING_SHARE):
                 wait_for_commits()
                 if faults >= len(FAULTS) and time.monotonic() > end:
                     break
-                disturb(cluster, fault, rng)
+                began = disturb(cluster, fault, rng)
+                if "leader" in fault or "all" in fault:
+                    failovers.append(began)
         finally:
             is_over.set()
         for client in clients:
@@ -218,6 +232,7 @@ def run(level, seconds, seed=0, locking=LOCKING_SHARE):
         final = {key: numbers_in(text) for key, text in db.execute("select key, numbers from lists")}
         db.rollback()  # `close` would wait for its timeout, since the restarted nodes are stopped first.
     counts = Counter((each.outcome for each in history), faults=faults, long=sum(each.is_long for each in history))
+    counts["locked in a failover"] = sum(each.locked < at < each.ended for each in commits() for at in failovers)
     return anomalies(history, final), counts
 
 

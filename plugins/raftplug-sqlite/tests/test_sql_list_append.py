@@ -71,6 +71,7 @@ def test_concurrent_transactions_are_serializable_while_nodes_are_killed_and_pau
     found, counts = run(level, seconds=0, locking=locking)
     assert found == []
     assert counts["committed"] > 200 and counts["long"] > 0
+    assert locking < 1 or counts["locked in a failover"] > 0
 
 
 @pytest.mark.slow
