@@ -1,4 +1,4 @@
-"""SQLAlchemy's dialect suite, from its installed package, against three nodes.
+"""The dialect suites of SQLAlchemy and Alembic, from their installed packages, against three nodes.
 
 python plugins/raftplug-sqlite/tests/sqlalchemy_suite.py [PYTEST OPTIONS]
 """
@@ -9,6 +9,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+from alembic.testing.requirements import SuiteRequirements as AlembicRequirements
 from sqlalchemy.testing import exclusions
 from sqlalchemy.testing.requirements import SuiteRequirements
 
@@ -27,7 +28,7 @@ SUPPORTED = (
 )
 Requirements = type(
     "Requirements",
-    (SuiteRequirements,),
+    (SuiteRequirements, AlembicRequirements),
     {
         **{name: property(lambda _: exclusions.closed()) for names in UNSUPPORTED for name in names.split()},
         **{name: property(lambda _: exclusions.open()) for name in SUPPORTED.split()},
@@ -40,6 +41,7 @@ FILES = {
     "conftest.py": "from raftplug_sqlite.dialect import Dialect\nDialect.load_provisioning = lambda: None\n"
     "from sqlalchemy.testing.plugin.pytestplugin import *\n",
     "test_suite.py": "from sqlalchemy.testing.suite import *\n",
+    "test_alembic.py": "from alembic.testing.suite import *\n",
 }
 
 if __name__ == "__main__":
@@ -47,7 +49,7 @@ if __name__ == "__main__":
         for name, text in FILES.items():
             (cluster.directory / name).write_text(text)
         url = f"sqlite+raftplug:///default?timeout=5&url={cluster.server.url}"
-        command = [sys.executable, "-m", "pytest", "-q", "test_suite.py", "--dburi", url, "-k", SELECTED, *sys.argv[1:]]
+        command = [sys.executable, "-m", "pytest", "-q", "--dburi", url, "-k", SELECTED, *sys.argv[1:]]
         signal.signal(signal.SIGINT, lambda *_: None)  # Let pytest report after Ctrl-C.
         sys.exit(
             subprocess.call(
