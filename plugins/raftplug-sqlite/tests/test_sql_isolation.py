@@ -145,6 +145,7 @@ def test_sqlalchemy_gives_the_chosen_level(with_engine, level_of, way, hook):
 LOCKING_READS = {
     "no_parameters": lambda db: db.execute(LOCKING_READ, execution_options={"no_parameters": True}),
     "subquery": lambda db: db.execute(sa.select(LOCKING_READ.subquery())),
+    "union": lambda db: db.execute(sa.union(sa.select(TABLE), sa.select(TABLE)).with_for_update()),
     "cte": lambda db: db.execute(sa.select(LOCKING_READ.cte())),
     "shared": lambda db: db.execute(sa.select(TABLE).limit(1).with_for_update(read=True, nowait=True, of=TABLE)),
     "session": lambda db: Session(db).execute(LOCKING_READ),

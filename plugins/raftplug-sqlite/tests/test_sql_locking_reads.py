@@ -48,6 +48,24 @@ def test_locking_read_that_waits_returns_what_the_writer_left(three, open_one, p
         assert other.execute("insert into t values(7)").rowcount == 1
 
 
+@pytest.mark.parametrize(
+    ("rest", "locks"),
+    [
+        ("/*for update*/", True),
+        ("/* FOR\n UPDATE SKIP LOCKED */;", True),
+        ('/* For No Key Update of t, "u" nowait */ limit 1', True),
+        ("-- FOR SHARE\r\nlimit 1", True),
+        ("where a != '/* FOR UPDATE */'", False),
+        ("/* for update of the cache */", False),
+        ("-- /* FOR UPDATE */", False),
+    ],
+)
+def test_only_a_comment_with_a_locking_clause_locks_however_it_is_spelled(open_one, rest, locks):
+    db = open_one(isolation_level="READ COMMITTED")
+    assert db.execute(f"select a from t {rest}").fetchall() == [(1,)]
+    assert db.in_transaction == locks
+
+
 @pytest.mark.parametrize("level", ["SERIALIZABLE", "SNAPSHOT"])
 def test_locking_read_conflicts_if_an_earlier_read_has_changed(open_one, level):
     db = open_one(isolation_level=level)
@@ -55,6 +73,19 @@ def test_locking_read_conflicts_if_an_earlier_read_has_changed(open_one, level):
     open_one(autocommit=True).execute("update t set a = 2")
     with pytest.raises(TransactionEnded, match="could not serialize"):
         db.execute(LOCK)
+
+
+@pytest.mark.parametrize(
+    ("sql", "advice"),
+    [
+        ("select a from t for update", "write it as /* FOR UPDATE */"),
+        ("insert into t values(cast(x'ff' as text)) returning a", "AS BLOB"),
+        ("pragma case_sensitive_like = on", "can be set"),
+    ],
+)
+def test_error_of_an_unsupported_form_says_what_works(open_one, sql, advice):
+    with pytest.raises(sqlite3.Error, match=re.escape(advice)):
+        open_one().execute(sql)
 
 
 def test_first_read_is_repeated_if_it_loses_the_turn_before_it_can_lock(open_one, monkeypatch):
@@ -100,7 +131,8 @@ def test_lock_and_the_reads_that_wait_for_it_survive_a_failover(pool, level):
 
 def test_example_of_the_manual_claims_its_job(three, capsys):
     [code] = re.findall(r"(?ms)^```python\n(.*?)^```$", section("sqlite.md", "Transactions"))
-    exec(code.replace("redis://127.0.0.1:7379", three.url).replace('"sqlite"', '"default"'), {})  # noqa: S102
-    assert capsys.readouterr().out == "working on (1,)\n"
+    for _ in range(2):
+        exec(code.replace("redis://127.0.0.1:7379", three.url).replace('"sqlite"', '"default"'), {})  # noqa: S102
+    assert capsys.readouterr().out == "working on (1,)\nworking on (2,)\n"
     with closing(connect(three.client)) as db:
-        assert db.execute("select worker from jobs").fetchall() == [("mailer-1",)]
+        assert db.execute("select worker from jobs").fetchall() == [("mailer-1",)] * 2

@@ -53,6 +53,11 @@ _NOTES: Final = {  # Added as exception notes, because programs compare the mess
     "Busy": "`raftplug sql transactions` names the transaction that has the database.",
     "Ended": "It may also have been ended by `raftplug sql kill`.",
 }
+_ADVICE: Final = {  # More notes, by the start of the message in lower case.
+    'near "update": syntax error': "SQLite has no FOR UPDATE.  For a locking read, write it as /* FOR UPDATE */.",
+    "'utf-8' codec can't decode": "To return text that is not valid UTF-8 from a write, use CAST(… AS BLOB).",
+    "this form of pragma": "Only foreign_keys, defer_foreign_keys, user_version and application_id can be set.",
+}
 _REFUSALS: Final = {"Busy", "Conflict", "CursorLost", "Ended", "FullError", "NotReadOnly"}  # Nothing was stored.
 _NAMES: Final = {**apsw.mapping_result_codes, **apsw.mapping_extended_result_codes}
 
@@ -80,6 +85,9 @@ def exception_of(result: Result) -> sqlite3.Error:
     error.sqlite_errorname = str(_NAMES.get(error.sqlite_errorcode, "unknown"))
     if note := _NOTES.get(result["error"]):
         error.add_note(note)
+    for start, advice in _ADVICE.items():
+        if result["message"].lower().startswith(start):
+            error.add_note(advice)
     return set_executed(error, result["error"] not in _REFUSALS)
 
 

@@ -12,6 +12,11 @@ _TOKEN: Final = re.compile(
     re.DOTALL | re.VERBOSE,
 )
 _VERB: Final = re.compile(r"(?:[\s;\ufeff]|--[^\n]*|/\*.*?(?:\*/|\Z))*+(\w*)", re.DOTALL)
+_LOCKING: Final = re.compile(
+    r"""(?:/\*|--)\s*for\s+(?:(?:no\s+key\s+)?update|(?:key\s+)?share)
+    (?:\s+of\s+[^\s,*]+(?:\s*,\s*[^\s,*]+)*)?(?:\s+nowait|\s+skip\s+locked)?[\s;]*(?:\*/|$)""",
+    re.IGNORECASE | re.MULTILINE | re.VERBOSE,
+)
 CHANGING: Final = frozenset({"insert", "replace", "update", "delete", "with"})
 """The first keywords of statements that may change rows."""
 
@@ -31,6 +36,11 @@ def is_blank(sql: str) -> bool:
     """Return whether the text consists only of whitespace, comments and semicolons."""
     match = _VERB.fullmatch(sql)
     return match is not None and not match[1]
+
+
+def is_locking(sql: str) -> bool:
+    """Return whether one of the query's comments is a locking clause, such as `/* FOR UPDATE */`."""
+    return bool(_LOCKING.search(sql)) and any(_LOCKING.fullmatch(match[0]) for match in _TOKEN.finditer(sql))
 
 
 def is_vacuum(sql: str) -> bool:

@@ -33,7 +33,7 @@ def shaped(result: Json, options: Options) -> Json:
     if "error" in result:
         return {"error": result["message"]}
     if result["columns"] and any(math.inf in row or -math.inf in row for row in result["rows"]):
-        return {"error": "the statement has run, but JSON cannot represent its infinite value: cast the value to text"}
+        return {"error": "the statement has succeeded, but JSON cannot represent its infinite value: cast it to text"}
     if result["columns"]:
         return _table(result["columns"], result["types"], result["rows"], options)
     return present(last_insert_id=result["rowid"], rows_affected=result["changes"])
