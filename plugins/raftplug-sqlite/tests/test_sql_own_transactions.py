@@ -119,6 +119,44 @@ def test_write_behind_a_transaction_of_its_own_thread_fails_at_once(three, open_
     assert second.execute("select a from t order by a").fetchall() == [(1,), (3,)]
 
 
+def test_write_in_a_pool_waits_for_a_transaction_that_an_earlier_job_of_its_thread_has_begun(three, open_one):
+    first, second = open_one(), open_one()
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(first.execute, WRITE).result()
+        deleted = pool.submit(second.execute, "delete from t")
+        wait_until(lambda: deleted.done() or len(three.client.read({"op": "transactions"})) == 2, "the write waits")
+        first.commit()
+        assert deleted.result().rowcount == 2
+
+
+def test_write_in_another_thread_than_the_main_one_fails_if_its_own_transaction_stays_open(open_one, monkeypatch):
+    def write_twice():
+        first.execute(WRITE)
+        second.execute("delete from t")
+
+    monkeypatch.setattr(session, "_POOL_WAITS_S", 0.05)
+    first, second = open_one(), open_one()
+    with pytest.raises(sqlite3.OperationalError, match="database is locked: this thread"):
+        in_other_thread(write_twice)
+
+
+def test_write_in_a_pool_queues_again_once_another_thread_has_continued_the_transaction(open_one, monkeypatch):
+    def continue_elsewhere():
+        in_other_thread(first.execute, "select 1")
+        return True
+
+    def requeue(db, *arguments, **options):
+        in_other_thread(first.commit)
+        return turn(db, *arguments, **options)
+
+    first, second, turn = open_one(), open_one(), session.Session._turn
+    first.execute(WRITE)
+    monkeypatch.setattr(session, "_POOL_WAITS_S", 0)
+    monkeypatch.setattr(session, "may_be_pooled", continue_elsewhere)
+    monkeypatch.setattr(session.Session, "_turn", requeue)
+    assert second.execute("delete from t").rowcount == 2
+
+
 def test_write_waits_for_a_transaction_that_its_thread_has_passed_on(three, open_one):
     def commit_once_awaited():
         wait_until(lambda: len(three.client.read({"op": "transactions"})) == 2, "the second write waits")

@@ -57,6 +57,12 @@ def _is_current(use: _Use[_Session]) -> bool:
     return session is not None and session._last_use is use and session._ticket == use.ticket
 
 
+def may_be_pooled() -> bool:
+    """Return whether the caller may be a pool's thread, whose earlier statements belong to unrelated jobs."""
+    thread, task = _caller()
+    return thread != threading.main_thread().ident and task == id(None)
+
+
 def _caller() -> tuple[int, int]:
     """Return an identity of the current thread and asyncio task."""
     task = None
