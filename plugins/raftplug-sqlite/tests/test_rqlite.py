@@ -383,6 +383,40 @@ def test_string_of_statements_stops_at_its_first_error_and_other_elements_run(po
     assert ids(port) == [1, 2, 3, 4, 5, 6]
 
 
+def test_one_error_among_many_strings_takes_few_commits(port):
+    def index(body):
+        return request(port, "/db/execute?raft_index", body)[1]["raft_index"]
+
+    before = index([insert(101)])
+    assert index([f"{insert(n)}; {insert(n + 1000)}" for n in range(1, 201)]) - before < 40
+    assert ids(port) == [*range(1, 201), *(n for n in range(1001, 1201) if n != 1101)]
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_strings_with_random_errors_store_what_they_would_one_by_one(port, seed):
+    rng, stored, errors = random.Random(seed), set(), []
+    body = [[rng.randint(1, 60) for _ in range(rng.choice([1, 1, 2, 5]))] for _ in range(20)]
+    for numbers in body:
+        errors.append(any(n in stored or stored.add(n) for n in numbers))
+    found = results(port, "execute", ["; ".join(map(insert, numbers)) for numbers in body])
+    assert ["error" in each for each in found] == errors and ids(port) == sorted(stored)
+
+
+def test_pragma_and_last_rowid_of_a_string_apply_only_from_their_place_on(port):
+    results(port, "execute", ["create table c(a references t deferrable initially deferred)"])
+    orphan, copy = "insert into c values(9)", "insert into c values(last_insert_rowid())"
+    body = [
+        f"{orphan}; {insert(1)}",
+        f"{insert(2)}; {insert(2)}",
+        copy,
+        "pragma foreign_keys=off",
+        f"{orphan};{orphan}",
+    ]
+    found = results(port, "execute", body)
+    rows = results(port, "request", ["select a from c", "drop table c"])[0]["values"]
+    assert ["error" in each for each in found] == [True, True, False, False, False] and rows == [[2], [9], [9]]
+
+
 @pytest.mark.parametrize("row", [1, 2000], ids=["first page", "later page"])
 def test_infinity_fails_only_its_own_result(port, row):
     queries = ["select -9e999", f"select iif(n = {row}, 9e999, n), v from ({MANY})", "select 1.5"]
