@@ -147,6 +147,7 @@ def test_broker_port_and_vhost_apply_as_they_do_with_the_redis_broker(secure):
     compare_brokers(f"rediss://127.0.0.1{query}", broker_port=port, broker_vhost="3")
     compare_brokers(f"rediss://127.0.0.1:{port}/2{query}", broker_port=1, broker_vhost="3")
     compare_brokers(f"rediss://127.0.0.1:{port}{query}", broker_vhost="/")
+    compare_brokers(f"rediss://127.0.0.1:{port}/2{query}", broker_vhost="shop")
     with pytest.raises(InvalidArgument, match="broker_vhost"):
         Connection("raftplug+redis://127.0.0.1", virtual_host="shop").transport  # noqa: B018
 

@@ -167,14 +167,14 @@ def _located(url: str, login: Mapping[str, Any]) -> str:
         return url
     start, host, port, path, query = match.groups("")
     database = str(login.get("db") or "").strip("/")
+    if "db" in dict(parse_qsl(query[1:])) or (path.strip("/") and not start.startswith("unix")):
+        database = ""
     if database and not database.isdecimal():
         raise InvalidArgument(f"broker_vhost or redis_db must be the number of the nodes' database, not {database!r}")
-    if "db" in dict(parse_qsl(query[1:])):
-        database = ""
     if start.startswith("unix"):
         return _with_options(url, {"db": database} if database else {})
     port = port or (f":{login['port']}" if login.get("port") else "")
-    path = f"/{database}" if database and path in ("", "/") else path
+    path = f"/{database}" if database else path
     return f"{start}{host or login.get('host') or ''}{port}{path}{query}"
 
 
