@@ -1,8 +1,7 @@
 """The methods of `sqlite3.Connection` that a replicated database cannot offer."""
 
-from collections.abc import Callable
 from sqlite3 import NotSupportedError
-from typing import Final, NoReturn
+from typing import Final
 
 from raftplug_sqlite.errors import refusal
 
@@ -12,11 +11,20 @@ _LIMITS: Final = "remove the call; all nodes use the same fixed limits and setti
 _STOP: Final = "limit statements with the arguments steps and timeout of connect()"
 
 
-def _refusing(name: str, step: str) -> Callable[..., NoReturn]:
-    def method(*_: object, **__: object) -> NoReturn:
-        raise refusal(NotSupportedError, f"raftplug_sqlite does not support {name}(): {step}")
+class MissingMethod(NotSupportedError, AttributeError):
+    """Also an AttributeError, because programs test with `hasattr` for methods that some builds of `sqlite3` lack."""
 
-    return method
+
+class _Refusal:
+    """A descriptor that raises `MissingMethod` when a connection's method is looked up."""
+
+    def __init__(self, name: str, step: str) -> None:
+        self._message = f"raftplug_sqlite does not support {name}(): {step}"
+
+    def __get__(self, connection: object, _: object = None) -> object:
+        if connection is None:
+            return self
+        raise refusal(MissingMethod, self._message)
 
 
 class Unsupported:
@@ -39,4 +47,4 @@ for _name, _step in {
     "deserialize": "use `raftplug sql load`",
     **dict.fromkeys(("getlimit", "setlimit", "getconfig", "setconfig"), _LIMITS),
 }.items():
-    setattr(Unsupported, _name, _refusing(_name, _step))
+    setattr(Unsupported, _name, _Refusal(_name, _step))
