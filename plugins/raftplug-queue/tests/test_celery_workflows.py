@@ -223,9 +223,9 @@ def test_workers_with_the_same_name_all_answer_a_broadcast_and_hide_the_password
     for _ in range(2):
         workers.worker(app, "twin", "-P", "solo", "--without-mingle")
     wait_until(lambda: jobs.stats().consumers == 2, "both workers")
-    for command in ("stats", "conf"):
+    for command, shown in (("stats", "default:******@"), ("conf", f"'url': '{cluster.url}'")):
         replies = app.control.broadcast(command, reply=True, limit=2, timeout=60)
-        assert len(replies) == 2 and "default:******@" in str(replies) and "secret" not in str(replies)
+        assert len(replies) == 2 and shown in str(replies) and "secret" not in str(replies)
 
 
 def test_send_task_without_retries_raises_operational_error_while_redis_is_down(cluster, jobs, make):
