@@ -22,6 +22,16 @@ def test_delete_bury_and_release_of_a_reserved_job_require_its_lease_and_ticket(
     assert queue(op, id=1, lease=1, ticket=1)
 
 
+@pytest.mark.parametrize(("version", "ttr", "timeouts"), [(5, 99, 1), (5, 100, 1), (5, 101, 0), (4, 101, 1)])
+def test_a_late_tick_counts_a_timeout_only_if_it_came_before_the_end_of_the_lease(queue, version, ttr, timeouts):
+    queue.at.version = version
+    queue.machine.upgraded(queue.at)
+    queue.put(ttr=ttr * S)
+    queue.reserve(1)
+    queue.elapse(200)
+    assert (queue.job(), queue.job("timeouts"), queue.ask("totals")["timeouts"]) == ("ready", timeouts, timeouts)
+
+
 def test_a_job_that_nobody_holds_can_be_deleted_by_anyone_but_not_buried(queue):
     queue.put()
     assert not queue("bury", id=1, lease=0, ticket=0)

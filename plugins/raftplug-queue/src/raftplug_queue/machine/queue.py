@@ -976,18 +976,21 @@ class WorkQueue(QueueState, StateMachine):
 
     def tick(self, at: ApplyContext) -> None:
         self._now = at.time_us
-        for lease, _ in self.holders.leases.expire(at):
+        leases = self.holders.leases
+        is_any_due = (due := leases.due()) is not None and due <= at.time_us
+        lease_ends = {lease: leases.expires_at(lease) for lease in leases} if is_any_due else {}
+        for lease, _ in leases.expire(at):
             self.holders.end(cast("int", lease), at)
-        while self._work < _MAX_WORK and self._do_one_due_step(at):
+        while self._work < _MAX_WORK and self._do_one_due_step(at, lease_ends):
             self._work += 1
         self._dispatch(at)
         self._work = self._result_bytes = 0
 
-    def _do_one_due_step(self, at: ApplyContext) -> bool:
+    def _do_one_due_step(self, at: ApplyContext, lease_ends: dict[Any, int]) -> bool:
         """Perform one step of the timed or deferred work that is due.  Return False if there is none."""
         timers = self.store.timers
         if timers and timers[0] >> ID_BITS <= at.time_us:
-            self._time_out(self.store.at(timers[0]))
+            self._time_out(self.store.at(timers[0]), lease_ends)
             return True
         if self._pauses:
             pause_end, name = self._pauses[0]
@@ -1014,11 +1017,16 @@ class WorkQueue(QueueState, StateMachine):
             return True
         return False
 
-    def _time_out(self, job: Record) -> None:
-        """Handle a job whose timer has fired: its reservation, its TTL or its delay is over."""
+    def _time_out(self, job: Record, lease_ends: dict[Any, int]) -> None:
+        """Handle a job whose timer has fired: its reservation, its TTL or its delay is over.
+
+        `lease_ends` has the expiry times of the leases, if this tick has ended any.
+        """
         if job.state == RESERVED:  # Its time to run is over.
-            self.timeouts += 1
-            job.timeouts = (job.timeouts + 1) & MAX_U32
+            # If its lease had ended first, a punctual tick would have released the job without a timeout.
+            if self.agreed < 5 or job.until <= lease_ends.get(job.lease, job.until):
+                self.timeouts += 1
+                job.timeouts = (job.timeouts + 1) & MAX_U32
             self._end_reservation(job)
         elif job.state == READY:  # It has stayed unread in a temporary tube for that tube's `ttl`.
             self._remove(job)
