@@ -16,7 +16,7 @@ from typing import Final
 
 from raftplug._util.disks import free_bytes
 
-__all__ = ["NO_SPACE", "ROOM_BYTES", "has_room", "sqlite_lacks_space"]
+__all__ = ["NO_SPACE", "ROOM_BYTES", "free_bytes", "has_room", "sqlite_lacks_space"]
 
 NO_SPACE: Final = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 """The `OSError.errno` values that mean that a file cannot grow."""

@@ -16,7 +16,7 @@ from raftplug_queue import Jobs
 
 import raftplug
 from raftplug import Client, Settings
-from raftplug._util.disks import UNLIMITED, free_bytes
+from raftplug._util.disks import UNLIMITED, DiskSpace, free_bytes
 from raftplug.client.erasure import erase
 from raftplug.errors import DiskFull, StorageFailed
 from raftplug.storage import owner
@@ -279,7 +279,8 @@ def test_status_drops_the_disk_figures_and_their_warning_once_they_are_unknown(t
         assert site.client().status()["nodes"][0]["disk"] is None
 
 
-def test_time_limit_of_a_signal_handler_is_not_taken_for_unknown_free_space(tmp_path, monkeypatch):
+@pytest.mark.parametrize("measure", [free_bytes, DiskSpace.of])
+def test_time_limit_of_a_signal_handler_is_not_taken_for_unknown_free_space(tmp_path, monkeypatch, measure):
     def time_limit(*_):
         raise TimeoutError
 
@@ -287,6 +288,6 @@ def test_time_limit_of_a_signal_handler_is_not_taken_for_unknown_free_space(tmp_
     before = signal.signal(signal.SIGUSR1, time_limit)
     try:
         with pytest.raises(TimeoutError):
-            free_bytes(tmp_path)
+            measure(tmp_path)
     finally:
         signal.signal(signal.SIGUSR1, before)

@@ -25,11 +25,15 @@ class DiskSpace(NamedTuple):
     total: int = 0
 
     @classmethod
-    def of(cls, path: str) -> DiskSpace:
-        """Query the file system that contains `path`."""
+    def of(cls, place: str | Path | int) -> DiskSpace:
+        """Query the file system that contains a path or, except on Windows, an open file descriptor."""
         try:
-            disk = shutil.disk_usage(path)
-        except OSError:
+            if isinstance(place, int):
+                return cls.reported(os.statvfs(place))
+            disk = shutil.disk_usage(place)
+        except OSError as error:
+            if is_interrupt(error):  # Raised by the application's signal handler, not by the disk.
+                raise
             return cls()
         return cls._if_plausible(disk.free, disk.total)
 
@@ -44,14 +48,10 @@ class DiskSpace(NamedTuple):
         return cls(free, total) if 0 <= free < _ABSURD_BYTES and 0 < total < _ABSURD_BYTES else cls()
 
 
-def free_bytes(path: str | Path) -> int:
-    """Return the number of free bytes on the disk that contains `path`, or `UNLIMITED` if that is unknown."""
-    try:
-        disk = shutil.disk_usage(path)
-    except OSError as error:
-        if is_interrupt(error):  # Raised by the application's signal handler, not by the disk.
-            raise
-        return UNLIMITED
-    if disk.free == 0:
-        return 0 if 0 < disk.total < _ABSURD_BYTES else UNLIMITED
-    return disk.free if 0 < disk.free < UNLIMITED else UNLIMITED
+def free_bytes(place: str | Path | int) -> int:
+    """Return the free bytes on the disk that contains a path or a file descriptor, or `sys.maxsize` if unknown.
+
+    A quota may allow fewer.
+    """
+    disk = DiskSpace.of(place)
+    return min(disk.free, UNLIMITED) if disk.total else UNLIMITED

@@ -18,7 +18,7 @@ from functools import partial
 from typing import Final
 
 from raftplug._util import threads
-from raftplug._util.disks import UNLIMITED, DiskSpace
+from raftplug._util.disks import free_bytes
 from raftplug.errors import Unavailable
 from raftplug.storage.filesystem import create, names_in
 from raftplug.system import sync_all, sync_data
@@ -51,11 +51,7 @@ class Files:
 
     def free(self) -> int:
         """Return the free bytes of the file system, or `UNLIMITED` if they are unknown.  A quota may allow fewer."""
-        try:
-            disk = DiskSpace.reported(os.statvfs(self._directory))
-        except OSError:
-            return UNLIMITED
-        return disk.free if disk.total else UNLIMITED
+        return free_bytes(self._directory)
 
     def identity(self, name: str) -> list[int]:
         """Return a file's inode, size, mtime and ctime, which change whenever the file is written to or replaced."""

@@ -50,7 +50,7 @@ def test_vacuum_erases_a_deleted_key_only_after_old_readers_close(store, tmp_pat
 
 def test_vacuum_waits_for_free_disk_space(store, tmp_path, monkeypatch):
     with monkeypatch.context() as patch:
-        patch.setattr(shutil, "disk_usage", lambda path: SimpleNamespace(free=1 << 20))
+        patch.setattr(shutil, "disk_usage", lambda path: SimpleNamespace(free=1 << 20, total=1 << 40))
         assert not attempt(store)
     assert "free bytes" in store.file.vacuum.obstacle
     assert attempt(store)

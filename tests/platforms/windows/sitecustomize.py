@@ -18,7 +18,7 @@ from types import SimpleNamespace
 def disk_usage(path, statvfs=os.statvfs):
     """Windows has `shutil.disk_usage`, although it lacks `statvfs`."""
     found = statvfs(path)
-    return SimpleNamespace(free=found.f_bavail * found.f_frsize)
+    return SimpleNamespace(free=found.f_bavail * found.f_frsize, total=found.f_blocks * found.f_frsize)
 
 
 shutil.disk_usage = disk_usage

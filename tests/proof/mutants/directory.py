@@ -167,16 +167,6 @@ MUTANTS = (
         "a completely full disk counts as unlimited",
         "_util/disks.py",
         "free_bytes",
-        "0 if 0 < disk.total < _ABSURD_BYTES else UNLIMITED",
-        "UNLIMITED",
-        tests=(
-            "tests/system/test_other_disks.py::test_free_space_of_a_completely_full_disk_is_zero_instead_of_unlimited",
-        ),
-    ),
-    Mutant(
-        "the journal takes a completely full disk for unlimited",
-        "storage/files.py",
-        "Files.free",
         "if disk.total",
         "if disk.free",
         tests=(
