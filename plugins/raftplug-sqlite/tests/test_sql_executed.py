@@ -33,12 +33,12 @@ def lose_next_result(db):
             lost.append(done.result(0))
             future.set_exception(TooLarge("too large", executed=True))
 
-        del db._session._propose
+        del db._session.requests.propose
         future = Future()
-        db._session._propose(transition).when_done(end)
+        db._session.requests.propose(transition).when_done(end)
         return future
 
-    db._session._propose = propose
+    db._session.requests.propose = propose
     return lost
 
 
@@ -89,5 +89,5 @@ def test_first_write_whose_result_was_lost_is_not_stored_and_counts_as_not_execu
     with fails(sqlite3.DataError, False):
         db.execute("update t set a = a + 1")
     db.commit()
-    db._session._abandon(lost[0]["ticket"])  # As the expiry of its lease would.
+    db._session._tickets.abandon(lost[0]["ticket"])  # As the expiry of its lease would.
     assert rows(db) == [1]

@@ -74,10 +74,10 @@ def test_write_that_overtakes_the_previous_rollback_keeps_its_turn(three, early,
         release(early)
         return wait_async(*arguments)
 
-    wait_async, ticket = three.client.wait_async, early._session._ticket
+    wait_async, ticket = three.client.wait_async, early._session.ticket
     monkeypatch.setattr(three.client, "wait_async", release_and_wait)
     early.execute(statement)
-    assert (early._session._ticket, early._session.must_wait) == (ticket, True)
+    assert (early._session.ticket, early._session.must_wait) == (ticket, True)
 
 
 def test_read_that_a_replica_cannot_answer_keeps_its_turn(three, early, monkeypatch):
@@ -90,16 +90,16 @@ def test_read_that_a_replica_cannot_answer_keeps_its_turn(three, early, monkeypa
     def lagging(query, timeout=10, *, consistency="linearizable", at=None):
         return read_async(query | {"ticket": 1} if query.get("exact") else query, timeout, consistency=consistency)
 
-    wait_async, read_async, ticket = three.client.wait_async, three.client.read_async, early._session._ticket
+    wait_async, read_async, ticket = three.client.wait_async, three.client.read_async, early._session.ticket
     monkeypatch.setattr(three.client, "wait_async", release_and_wait)
     monkeypatch.setattr(three.client, "read_async", lagging)
-    assert early.execute(READ).fetchall() == [(2,)] and early._session._ticket == ticket
+    assert early.execute(READ).fetchall() == [(2,)] and early._session.ticket == ticket
 
 
 def test_postponed_rollback_is_sent_with_the_next_request_for_a_ticket(three, open_one, early):
     assert len(three.client.read({"op": "transactions"})) == 2
     open_one(isolation_level="SNAPSHOT").execute(READ)
-    assert [each["id"] for each in three.client.read({"op": "transactions"})] == [early._session._ticket]
+    assert [each["id"] for each in three.client.read({"op": "transactions"})] == [early._session.ticket]
 
 
 def test_nodes_of_an_earlier_release_are_asked_with_a_quorum(open_one, reads, monkeypatch):

@@ -14,7 +14,7 @@ from unittest.mock import Mock
 
 import pytest
 import sqlalchemy as sa
-from raftplug_sqlite import TransactionEnded, session
+from raftplug_sqlite import TransactionEnded, read_tickets
 from raftplug_sqlite.client import AsyncDatabase, Database
 from raftplug_sqlite.engine import Engine
 from raftplug_sqlite.machine import Machine
@@ -36,7 +36,7 @@ def slow(three, open_one, monkeypatch):
         if name.startswith("raftplug_sqlite."):
             for constant in vars(module).keys() & {"LEASE_S", "LEASE_US"}:
                 monkeypatch.setattr(module, constant, LEASE_S if constant == "LEASE_S" else int(LEASE_S * 1e6))
-    monkeypatch.setattr(session, "_READER_WAITS_S", LEASE_S / 2)
+    monkeypatch.setattr(read_tickets, "_READER_WAITS_S", LEASE_S / 2)
     state, run = SimpleNamespace(runs=[], seconds=1.5 * LEASE_S, is_over=threading.Event()), Engine.run
 
     def run_slowly(engine, sql, *rest, **named):
@@ -233,7 +233,7 @@ def test_writers_that_were_already_waiting_keep_their_places(three, open_one, sl
 def test_an_autocommit_write_queues_again_if_its_ticket_expires_during_its_turn(three, open_one, start, monkeypatch):
     holder, db = open_one(), open_one(autocommit=True)
     holder.execute(INCREMENT)
-    propose, delayed = db._session._propose, []
+    propose, delayed = db._session.requests.propose, []
 
     def propose_late(transition):
         if transition["op"] == "execute" and "ticket" in transition and not delayed:
@@ -241,7 +241,7 @@ def test_an_autocommit_write_queues_again_if_its_ticket_expires_during_its_turn(
             wait_until(lambda: not queue(three), "the ticket expires")
         return propose(transition)
 
-    monkeypatch.setattr(db._session, "_propose", propose_late)
+    monkeypatch.setattr(db._session.requests, "propose", propose_late)
     write = start(db.execute, INCREMENT)
     wait_until(lambda: len(queue(three)) == 2, "the write waits")
     holder.commit()
@@ -276,7 +276,7 @@ def assert_locked_after_timeout(db, sql):
 @pytest.mark.parametrize("is_running", [False, True], ids=["behind an idle transaction", "behind a statement"])
 def test_queuing_again_does_not_restart_the_timeout(open_one, slow, start, monkeypatch, sql, is_running):
     db, blocker = open_one(timeout=TIMEOUT_S), open_one()
-    take, requests = db._session._take, []
+    take, requests = db._session._tickets.take, []
 
     def take_behind_the_blocker(*arguments):
         if requests:
@@ -288,7 +288,7 @@ def test_queuing_again_does_not_restart_the_timeout(open_one, slow, start, monke
         requests.append(None)
         return take(*arguments)
 
-    monkeypatch.setattr(db._session, "_take", take_behind_the_blocker)
+    monkeypatch.setattr(db._session._tickets, "take", take_behind_the_blocker)
     start(open_one(autocommit=True).execute, INCREMENT + SLOW)
     until_running(slow, 3)
     assert_locked_after_timeout(db, sql)
@@ -303,21 +303,21 @@ def test_a_writer_that_gives_up_behind_a_statement_releases_its_late_ticket(thre
     slow.seconds = 60
     statement = start(open_one(autocommit=True).execute, INCREMENT + SLOW)
     until_running(slow, 3)
-    session = (db := open_one(timeout=TIMEOUT_S))._session
+    requests = (db := open_one(timeout=TIMEOUT_S))._session.requests
     # The request outlasts the wait, as it does when a writer queues again with little time left.
-    session._deadline = time.monotonic
-    session._propose = Mock(wraps=session._propose)
+    requests.deadline = time.monotonic
+    requests.propose = Mock(wraps=requests.propose)
     with pytest.raises(sqlite3.OperationalError, match="database is locked"):
         db.execute("begin immediate")
     slow.is_over.set()
     statement.result()
     wait_until(lambda: three.client.read({"op": "transactions"}) == [], "the ticket has left the queue")
-    assert [call.args[0]["op"] for call in session._propose.call_args_list] == ["begin", "rollback"]
+    assert [call.args[0]["op"] for call in requests.propose.call_args_list] == ["begin", "rollback"]
 
 
 def test_begin_immediate_fails_if_it_cannot_confirm_a_late_ticket_in_time(open_one, slow, start, monkeypatch):
     db, other = open_one(timeout=TIMEOUT_S), open_one(autocommit=True)
-    renew, statements = db._session._renew, [start(other.execute, INCREMENT + SLOW)]
+    renew, statements = db._session._tickets._renew, [start(other.execute, INCREMENT + SLOW)]
 
     def renew_behind_another_statement(ticket):
         statements[0].result()
@@ -326,7 +326,7 @@ def test_begin_immediate_fails_if_it_cannot_confirm_a_late_ticket_in_time(open_o
         until_running(slow, 6)
         return renew(ticket)
 
-    monkeypatch.setattr(db._session, "_renew", renew_behind_another_statement)
+    monkeypatch.setattr(db._session._tickets, "_renew", renew_behind_another_statement)
     until_running(slow, 3)
     assert_locked_after_timeout(db, "begin immediate")
     assert not db.in_transaction

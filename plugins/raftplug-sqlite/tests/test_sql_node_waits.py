@@ -5,7 +5,7 @@ import sqlite3
 import threading
 
 import pytest
-from raftplug_sqlite import tickets
+from raftplug_sqlite import requests
 from raftplug_sqlite.client import AsyncDatabase, Database
 
 INSERT = [("insert into t values(2)", ())]
@@ -51,7 +51,7 @@ def test_waiting_writes_on_a_node_time_out_or_succeed_without_a_thread(node, ope
     (blocker := open_one()).execute("begin immediate")
     with pytest.raises(sqlite3.OperationalError, match="database is locked"):
         Database(node, timeout=0.2).begin()
-    monkeypatch.setattr(tickets, "_block_on", lambda *_: pytest.fail("the wait blocks the event loop"))
+    monkeypatch.setattr(requests, "_block_on", lambda *_: pytest.fail("the wait blocks the event loop"))
     asyncio.run(write(blocker))
     assert new_threads == []
     assert blocker.execute("select count(*) from t").fetchall() == [(2,)]

@@ -7,7 +7,7 @@ from contextlib import closing
 
 import pytest
 import sqlalchemy as sa
-from raftplug_sqlite import connect, session
+from raftplug_sqlite import connect, read_tickets, session, tickets
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from raftplug import was_executed
@@ -20,10 +20,10 @@ WRITE = "insert into t values(2)"
 @pytest.fixture
 def skips(monkeypatch):
     """Shorten a read's wait, and return a function that tells whether any read has skipped it."""
-    monkeypatch.setattr(session, "_READER_WAITS_S", 0.2)
+    monkeypatch.setattr(read_tickets, "_READER_WAITS_S", 0.2)
     answers, original = [], session.Session._is_behind_own_writer
     monkeypatch.setattr(
-        session.Session, "_is_behind_own_writer", lambda db: answers.append(original(db)) or answers[-1]
+        session.Session, "_is_behind_own_writer", lambda client: answers.append(original(client)) or answers[-1]
     )
     return lambda: any(answers)
 
@@ -134,7 +134,7 @@ def test_write_in_another_thread_than_the_main_one_fails_if_its_own_transaction_
         first.execute(WRITE)
         second.execute("delete from t")
 
-    monkeypatch.setattr(session, "_POOL_WAITS_S", 0.05)
+    monkeypatch.setattr(tickets, "_POOL_WAITS_S", 0.05)
     first, second = open_one(), open_one()
     with pytest.raises(sqlite3.OperationalError, match="database is locked: this thread"):
         in_other_thread(write_twice)
@@ -149,11 +149,11 @@ def test_write_in_a_pool_queues_again_once_another_thread_has_continued_the_tran
         in_other_thread(first.commit)
         return turn(db, *arguments, **options)
 
-    first, second, turn = open_one(), open_one(), session.Session._turn
+    first, second, turn = open_one(), open_one(), tickets.Tickets.turn
     first.execute(WRITE)
-    monkeypatch.setattr(session, "_POOL_WAITS_S", 0)
-    monkeypatch.setattr(session, "may_be_pooled", continue_elsewhere)
-    monkeypatch.setattr(session.Session, "_turn", requeue)
+    monkeypatch.setattr(tickets, "_POOL_WAITS_S", 0)
+    monkeypatch.setattr(tickets, "may_be_pooled", continue_elsewhere)
+    monkeypatch.setattr(tickets.Tickets, "turn", requeue)
     assert second.execute("delete from t").rowcount == 2
 
 

@@ -12,8 +12,10 @@ from weakref import ref
 
 
 class _HasTicket(Protocol):
-    _ticket: int
-    _last_use: object
+    last_use: object
+
+    @property
+    def ticket(self) -> int: ...
 
 
 _Session = TypeVar("_Session", bound=_HasTicket)
@@ -39,8 +41,8 @@ class OwnTransactions(Generic[_Session]):
 
     def note_use(self, session: _Session) -> None:
         """Record that the caller runs a statement in the session's transaction, if that has a ticket."""
-        if session._ticket:
-            session._last_use = use = _Use(ref(session), session._ticket, _caller())
+        if ticket := session.ticket:
+            session.last_use = use = _Use(ref(session), ticket, _caller())
             self._uses.set((*filter(_is_current, self._uses.get()), use))
 
     def __iter__(self) -> Iterator[_Session]:
@@ -54,7 +56,7 @@ class OwnTransactions(Generic[_Session]):
 
 def _is_current(use: _Use[_Session]) -> bool:
     session = use.session()
-    return session is not None and session._last_use is use and session._ticket == use.ticket
+    return session is not None and session.last_use is use and session.ticket == use.ticket
 
 
 def may_be_pooled() -> bool:

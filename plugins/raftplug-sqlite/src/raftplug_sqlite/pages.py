@@ -1,12 +1,9 @@
-"""The lowest layer of the SQL client: sends requests to the state machine, and fetches large results in pages.
+"""The part of the SQL client that sends queries, and fetches large results in pages.
 
 The node that runs a query returns the first page of rows.  It keeps the other pages in a temporary file (readers.py),
 and adds a "cursor" to the result: [node id, result id, offset of the next page].  Only that node has the pages, so two
-mechanisms guard against its failure.  `_keep` copies the pages to the client before the application sees any row.
-`_page` repeats the query on another node, and continues if the new result has the same checksum.
-
-A method that returns `Steps` is a generator that yields the futures it waits for.  `raftplug.facade` runs such a
-generator, either blocking or in asyncio.
+mechanisms guard against its failure.  `keep` copies the pages to the client before the application sees any row.
+`download` repeats the query on another node, and continues if the new result has the same checksum.
 """
 
 from __future__ import annotations
@@ -15,23 +12,24 @@ import os
 import sqlite3
 import tempfile
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
-from typing import IO, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import apsw
 
-from raftplug import Client, Consistency, Node
+from raftplug import Consistency
 from raftplug.errors import QueryFailed, RaftplugError, Unavailable
 from raftplug.facade import Steps
 from raftplug.kit.state import unpacked
 from raftplug_sqlite.errors import checked
 from raftplug_sqlite.files import Spool
+from raftplug_sqlite.requests import Requests
 from raftplug_sqlite.results import Result, failure
+from raftplug_sqlite.transaction import Transaction
 from raftplug_sqlite.turns import AHEAD_S
 
-Progress = Callable[[int], object] | None
 KEPT_BYTES: Final = 128 << 20
 """Up to this many bytes of a result are copied to the client before a cursor returns its first row."""
 _PAGE_S: Final = 1.0  # If a page takes longer than this, the client checks whether the node is still alive.
@@ -85,42 +83,25 @@ def _keeps_answers(row: Result) -> bool:
 
 
 class Pages:
-    """Sends requests and fetches result pages.  A base class of `Database`, which sets the attributes.
+    """Sends the queries of one connection, and fetches their result pages."""
 
-    `_ticket` is the id of the open transaction, or 0 if there is none.
-    """
+    def __init__(self, requests: Requests, transaction: Transaction) -> None:
+        self._requests, self._transaction = requests, transaction
 
-    timeout: float
-    _target: Client | Node
-    _group: str | None
-    _ticket: int
-
-    def _propose(self, transition: Result) -> Any:
-        if isinstance(self._target, Client):
-            return self._target.propose_async(transition, self.timeout)
-        return self._target.propose(transition, timeout=self.timeout, group=self._group)
-
-    def _read(self, query: Result, consistency: Consistency, at: Any = None, timeout: float | None = None) -> Any:
-        """Start a read, and return its future.  `at` names the node that must answer."""
-        timeout = timeout or self.timeout
-        if isinstance(self._target, Client):
-            return self._target.read_async(query, timeout, consistency=consistency, at=at)
-        return self._target.read_async(query, timeout=timeout, group=self._group, consistency=consistency)
-
-    def _ask(self, query: Result, consistency: Consistency) -> Steps[Result]:
+    def ask(self, query: Result, consistency: Consistency) -> Steps[Result]:
         """Run a query, and return its result with the first page."""
-        return self._repeatable((yield self._read(query, consistency)), query, consistency)
+        return self._repeatable((yield self._requests.read(query, consistency)), query, consistency)
 
-    def _ask_without_quorum(self, query: Result, ahead_at: Any = None) -> Steps[Result | None]:
+    def ask_without_quorum(self, query: Result, ahead_at: Any = None) -> Steps[Result | None]:
         """Run a query of a transaction that has not written as a stale read.  Return None if that gives no result.
 
         Such a transaction reads the state at the place in the log where it got its turn or view.  A replica answers
         from exactly that state, or says that it lacks it.  The node `ahead_at`, if given, waits briefly for the turn.
         """
         is_ahead = ahead_at is not None
-        timeout = min(AHEAD_S, self.timeout or AHEAD_S) if is_ahead else None
+        timeout = min(AHEAD_S, self._requests.timeout or AHEAD_S) if is_ahead else None
         try:
-            result = yield self._read(query | {"exact": True, "ahead": is_ahead}, "stale", ahead_at, timeout)
+            result = yield self._requests.read(query | {"exact": True, "ahead": is_ahead}, "stale", ahead_at, timeout)
         except QueryFailed:  # The node has an earlier release, or else the query fails with a quorum too.
             return None
         return None if result.get("error") == "Ended" else self._repeatable(result, query, "linearizable")
@@ -134,7 +115,7 @@ class Pages:
             result["cursor"] = _Cursor(result["cursor"], _Origin(repetition, consistency, result["checksum"]))
         return result
 
-    def _page(self, result: Result) -> Steps[Result]:
+    def download(self, result: Result) -> Steps[Result]:
         """Fetch a result's next page from the node that ran the query.
 
         If that node has lost the pages, run the query again, possibly on another node.  If the new result has the same
@@ -145,16 +126,17 @@ class Pages:
         page = yield from self._page_at(node, id, offset)
         if page.get("error") == "CursorLost" and origin is not None:
             query = origin.query
-            if query.get("ticket") != self._ticket:  # Its transaction has ended, so repeat it outside of one.
+            # If the query's transaction has ended, repeat the query outside of one.
+            if query.get("ticket") != self._transaction.ticket:
                 query = {key: value for key, value in query.items() if key != "ticket"}
-            result = yield from self._ask(query, origin.consistency)
+            result = yield from self.ask(query, origin.consistency)
             if result.get("checksum") == origin.checksum and "cursor" in result:  # Equal results have equal pages.
                 node, id, _ = result["cursor"]
                 page = yield from self._page_at(node, id, offset)
         if "cursor" in page:
             page["cursor"] = _Cursor(page["cursor"], origin)
         else:
-            yield from self._discard(result)
+            self.discard(result)
         return page
 
     def _page_at(self, node: Any, id: str, offset: int) -> Steps[Result]:
@@ -163,23 +145,21 @@ class Pages:
         Between attempts, check that the node is alive, so that its failure is noticed before the full timeout.
         """
         query = {"op": "fetch", "cursor": id, "offset": offset}
-        deadline = time.monotonic() + self.timeout
+        deadline = time.monotonic() + self._requests.timeout
         wait_s = _PAGE_S
-        while isinstance(self._target, Client) and time.monotonic() + 2 * wait_s < deadline:
+        client = self._requests.client
+        while client is not None and time.monotonic() + 2 * wait_s < deadline:
             with suppress(Unavailable):
-                return dict((yield self._read(query, "stale", node, wait_s)))
+                return dict((yield self._requests.read(query, "stale", node, wait_s)))
             wait_s *= 2
             with suppress(Unavailable):
-                status = yield self._target.status_async(_STATUS_S)
+                status = yield client.status_async(_STATUS_S)
                 if not any(row["id"] == node and _keeps_answers(row) for row in status["nodes"]):
                     return failure("CursorLost", f"the rest of the answer was lost with {node}: run the query again")
-        return dict((yield self._read(query, "stale", node, max(_PAGE_S, deadline - time.monotonic()))))
+        return dict((yield self._requests.read(query, "stale", node, max(_PAGE_S, deadline - time.monotonic()))))
 
-    def _fetch(self, result: Result) -> Steps[Result]:
-        """Return the next page of a result that has a "cursor" key.  The page's "rows" key holds its rows.
-
-        The page comes from the client's local copy if there is one, and otherwise from the node.
-        """
+    def fetch(self, result: Result) -> Steps[Result]:
+        """Return a result's next page with its rows, from the copy that `keep` has made, or else from the node."""
         if _is_inherited(result):
             raise sqlite3.OperationalError("the query belongs to the process that this one was forked from: repeat it")
         if "kept" in result:
@@ -195,11 +175,11 @@ class Pages:
         elif "next_page" in result:
             page = dict(result["next_page"])  # A copy, since the fetch is repeated if a signal interrupts it.
         else:
-            page = checked((yield from self._page(result)))
+            page = checked((yield from self.download(result)))
         page["rows"] = list(unpacked([page.pop("data")]))
         return page
 
-    def _keep(self, result: Result) -> Steps[Result]:
+    def keep(self, result: Result) -> Steps[Result]:
         """Copy a result's remaining pages to a temporary file, as far as they fit.  Return the result, or an error.
 
         The first page that cannot be written stays in memory, as "next_page".  Fetching it again is not always
@@ -209,7 +189,8 @@ class Pages:
         spool = None
         ends: list[int] = []
         while "cursor" in page and (not ends or ends[-1] < KEPT_BYTES):
-            following = yield from self._page(page)
+            self._transaction.restart_idle_timer()
+            following = yield from self.download(page)
             if "error" in following:
                 return following
             try:
@@ -228,28 +209,11 @@ class Pages:
             return page
         return result | {"kept": _Kept(spool, start=0, ends=ends, rest=page)}
 
-    def _discard(self, result: Result) -> Steps[None]:
+    def discard(self, result: Result) -> None:
         """Tell the node to free the remaining pages of a result, without waiting for its response."""
         result = result["kept"].rest if "kept" in result else result
         result = result.get("next_page", result)
         if "cursor" in result and not _is_inherited(result):
             node, id, _ = result["cursor"]
             with suppress(RaftplugError):
-                self._read({"op": "discard", "cursor": id}, "stale", node)
-        yield from ()  # Callers expect a generator.
-
-    def _export(
-        self, file: IO[bytes], progress: Progress = None, consistency: Consistency = "linearizable"
-    ) -> Steps[None]:
-        """Write the committed state to `file` as an ordinary SQLite file.
-
-        `progress` is called with the number of bytes written so far.
-        """
-        page = checked((yield self._read({"op": "export"}, consistency)))
-        size = 0
-        while "cursor" in page:
-            page = checked((yield from self._page(page)))
-            file.write(page["data"])
-            size += len(page["data"])
-            if progress:
-                progress(size)
+                self._requests.read({"op": "discard", "cursor": id}, "stale", node)
