@@ -45,7 +45,7 @@ _SWITCHES = {
         _PERIODIC + "schema_from_before_protocol_9_starts_no_timer_that_may_be_a_renamed_one",
     ),
     "requires_fields": (
-        _MIGRATIONS + "migration_that_misses_the_argument_of_a_timer_fails",
+        _MIGRATIONS + "migration_that_misses_an_object_fails",
         _MIGRATIONS + "migration_before_protocol_9_may_still_miss_an_object",
     ),
     "watches_objects": (
