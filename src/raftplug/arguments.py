@@ -11,11 +11,9 @@ A count or a size is an integer within bounds that each function specifies.
 
 from __future__ import annotations
 
-import logging
 import math
 import operator
 from collections.abc import Mapping
-from functools import lru_cache
 from typing import Any, Final
 
 from raftplug._base.constants import LEASE, LINEARIZABLE, STALE, Consistency
@@ -87,20 +85,17 @@ def check_consistency(consistency: object) -> Consistency:
     raise InvalidArgument(f"consistency must be {LINEARIZABLE!r}, {LEASE!r} or {STALE!r}, not {short(consistency)}")
 
 
-def warn_if_one_value(values: object, what: str) -> None:
-    """Warn if `what`, an argument that takes several values, is a string, bytes or a mapping.
+def refuse_one_value(values: object, what: str) -> None:
+    """Raise InvalidArgument if `what`, an argument that takes several values, is a string, bytes or a mapping.
 
-    Iterating over those yields characters, integers or keys.  That is rarely what the caller wants, but it stays valid.
+    Iterating over those yields characters, integers or keys, which is rarely what the caller wants.
     """
-    for kind, parts in ((str, "character"), (bytes | bytearray, "byte"), (Mapping, "key")):
+    for kind, part in ((str, "character"), (bytes | bytearray, "byte"), (Mapping, "key")):
         if isinstance(values, kind):
-            _warn_of_parts(what, type(values).__name__, parts)
-
-
-@lru_cache(100)  # A program repeats its mistake with each call.
-def _warn_of_parts(what: str, kind: str, parts: str) -> None:
-    text = "%s is a %s object, so each %s counts as one item: put a single item in a list"
-    logging.getLogger("raftplug").warning(text, what, kind, parts)
+            raise InvalidArgument(
+                f"{what} is a {type(values).__name__} object, so each {part} would count as one item: put a single "
+                f"item in a list, or call list() on it if you mean its {part}s"
+            )
 
 
 def _number(value: Any) -> float | None:

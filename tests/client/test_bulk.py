@@ -170,10 +170,10 @@ def test_propose_many_and_pipeline_stop_sending_batches_after_a_timeout(hub: Any
 
 def test_repeating_propose_many_in_a_named_session_executes_nothing_twice(hub: Any, node: FakeNode) -> None:
     with connect(hub, session="load") as client:
-        assert client.propose_many("abc", 60, sequence=1) == ["a", "b", "c"]
-        client.propose_many("abcd", 60, sequence=1)
+        assert client.propose_many([*"abc"], 60, sequence=1) == ["a", "b", "c"]
+        client.propose_many([*"abcd"], 60, sequence=1)
         with pytest.raises(InvalidArgument, match="sequence"):
-            client.propose_many("abc", 60)
+            client.propose_many([*"abc"], 60)
     assert node.executed == ["a", "b", "c", "d"]
 
 

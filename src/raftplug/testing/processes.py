@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, Final, Self
 
 from raftplug._util.launcher import Launcher, Stop
-from raftplug.arguments import warn_if_one_value
+from raftplug.arguments import refuse_one_value
 from raftplug.client.client import Client
 from raftplug.errors import InvalidArgument
 from raftplug.testing._descriptions import describe_status, with_replicas
@@ -149,7 +149,7 @@ class NodeProcesses(contextlib.ExitStack):
             raise InvalidArgument(f"machine must be the name of an installed state machine, not {machine!r}")
         self.nodes: dict[str, Process] = {}
         self.url, self.directory = url or "", directory or Path()
-        warn_if_one_value(ids, "ids= of NodeProcesses")
+        refuse_one_value(ids, "ids= of NodeProcesses")
         self._ids = tuple(ids)
         self._machine, self._group, self._prefix, self._options = machine, group, prefix, options
         self._is_temporary = directory is None

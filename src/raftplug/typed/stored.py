@@ -19,7 +19,7 @@ from typing import Any, Final, Generic, TypeVar
 
 from raftplug._machine.failures import bad_time_in, portable, stops_call
 from raftplug._util.foreign import SECRET, described, is_interrupt, type_name
-from raftplug.arguments import warn_if_one_value
+from raftplug.arguments import refuse_one_value
 from raftplug.errors import InvalidArgument, InvalidTransition
 from raftplug.typed.kinds import is_value_class
 from raftplug.typed.scalars import SCALARS
@@ -74,7 +74,7 @@ class StoredAs(Generic[T]):
         self._load = load
         # The key of the dumped value in encoded data.  Error messages omit whatever is under the key `SECRET`.
         self._field = SECRET if secret else VALUE
-        warn_if_one_value(examples, "examples= of StoredAs")
+        refuse_one_value(examples, "examples= of StoredAs")
         self._examples = list(examples)
         DUMPS[kind] = dump
 
