@@ -107,7 +107,7 @@ def command(
     with options.fitting(target, need_of_request(value)).connect(session) as client:
         # In a named session, a single transition is line 1.
         sequence = None if session is None else 1
-        calls = TypedCalls(client, timeout or _ONE_S)
+        calls = TypedCalls(client, timeout or _ONE_S, is_write=True)
         result = client.propose(calls.convert(transition, value), timeout=timeout or _ONE_S, sequence=sequence)
     calls.print_result(result, as_json)
 
@@ -177,7 +177,7 @@ class _Load:
         """Propose the lines until one fails, then wait for the responses that are still in flight."""
         with _progress(self._total) as show:
             try:
-                for line in self._converted(TypedCalls(client, self._timeout)):
+                for line in self._converted(TypedCalls(client, self._timeout, is_write=True)):
                     self._lines = line.number
                     size = len(line.text.encode())
                     while self._flying and not self._has_room(size):

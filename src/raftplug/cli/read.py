@@ -38,6 +38,6 @@ def command(target: options.Target, timeout: float, consistency: Consistency, as
     """
     request = parse_request(query, "the query")
     with options.fitting(target, need_of_request(request)).connect() as client:
-        calls = TypedCalls(client, timeout, consistency)
+        calls = TypedCalls(client, timeout, consistency, is_write=False)
         value = client.read(calls.convert(query, request), timeout=timeout, consistency=consistency)
     calls.print_result(value, as_json)

@@ -89,14 +89,30 @@ def test_propose_and_read_commands_convert_json_arguments_to_the_annotated_types
     with raftplug.Node("n1", peers=["n1"], url=url, data_dir=tmp_path, groups=groups, bootstrap=True):
         misfit = run("read", '{"key": "k", "call": ["strict", [5.0]]}')
         assert misfit.stdout == "[5.0]\n" and misfit.stderr.startswith("warning: strict: value[0] must be")
-        load = run("propose", "-", lines='{"key": "k", "call": ["count", 5.0]}\n' * 3)
-        assert load.stdout.startswith("3 acknowledged") and load.stderr.count("warning: count: number") == 1
+        count = '{"key": "k", "call": ["count", 5.0]}\n'
+        for done in (run("propose", count), run("propose", "-", lines=count * 3)):
+            assert done.exit_code == 2 and re.search("count: number must be.*type tag", done.stderr)
+        for tagged, result in (('{"~float": 5.0}', "5.0"), ('{"~none": null}', "null"), ('{"~str": "5"}', '"5"')):
+            assert run("propose", count.replace("5.0", tagged)).stdout == f"{result}\n"
+        padded = run("propose", add('"1.5"' + " " * raftplug.Settings().max_transition_bytes))
+        assert padded.exit_code == 2 and "too large to be converted" in padded.stderr
         assert run("propose", add("10.10")).stdout == '{"~decimal": "10.10"}\n'
         assert "add: price must be a Decimal" in run("propose", add("true")).stderr
         assert "line 3: add: price" in run("propose", "-", lines=add(1.5) + "\n" + add("[]") + add(7)).stderr
         monkeypatch.setattr(output, "is_terminal", lambda: True)
         assert run("propose", add(0)).stdout == '"11.60"\n'
         assert json.loads(run("read", '{"key": "k", "call": ["echo", "2030-01-31"]}').stdout) == ["2030-01-31"]
+
+
+def test_propose_sends_a_request_that_is_too_large_to_convert_to_a_machine_that_converts_nothing(tmp_path):
+    class Echo(raftplug.StateMachine):
+        def apply_transition(self, transition):
+            return transition
+
+    url, padding = "memory://unconverted", " " * raftplug.Settings().max_transition_bytes
+    with raftplug.Node("n1", peers=["n1"], url=url, data_dir=tmp_path, groups={"g": Echo()}, bootstrap=True):
+        done = CliRunner().invoke(main, ["propose", f'["a",{padding}1]', "--redis", url, "--group", "g"])
+    assert json.loads(done.stdout) == ["a", 1] and not done.stderr
 
 
 @pytest.mark.parametrize("value", [1.5, 8, "a", True, [1], {"a": [1.5]}])
