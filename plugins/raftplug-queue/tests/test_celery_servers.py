@@ -73,7 +73,7 @@ def test_tls_and_login_settings_connect_as_they_do_with_the_redis_broker(secure)
     compare_brokers(f"rediss://app:{PASSWORD}@{unverified}")
     compare_brokers(f"rediss://app:{PASSWORD}@{unverified}", broker_user="guest", broker_password="guest")
     for tls in (
-        {"ssl_cert_reqs": None},
+        {"ssl_cert_reqs": "none"},
         {"ssl_cert_reqs": ssl.CERT_NONE, "ssl_ca_certs": None, "ssl_validate_ocsp": False},
         {"ssl_ca_certs": pem, "ssl_min_version": ssl.TLSVersion.TLSv1_2, "ssl_ciphers": "HIGH"},
         {"ssl_ca_data": pem.read_text(), "ssl_check_hostname": False},

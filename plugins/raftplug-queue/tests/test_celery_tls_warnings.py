@@ -6,26 +6,22 @@ import pytest
 import redis
 from raftplug_queue.celery import servers
 
+from raftplug.errors import InvalidArgument
 
-@pytest.fixture(autouse=True)
-def forget_warnings():
-    servers._warn.cache_clear()
+
+@pytest.mark.parametrize(("query", "tls"), [("", {"ssl_cert_reqs": None}), ("?ssl_cert_reqs=None", None)])
+def test_ssl_cert_reqs_of_none_is_refused(query, tls):
+    with pytest.raises(InvalidArgument, match='set it to "required"'):
+        servers.translate(f"raftplug+rediss://localhost{query}", {}, tls, {})
 
 
 @pytest.mark.parametrize(
-    ("query", "tls", "count"),
-    [
-        ("", {"ssl_cert_reqs": None}, 1),
-        ("?ssl_cert_reqs=None", None, 1),
-        ("?ssl_cert_reqs=required", {"ssl_cert_reqs": None}, 0),
-        ("", {"ssl_cert_reqs": ssl.CERT_NONE}, 0),
-        ("", True, 0),
-    ],
+    ("query", "given", "level"),
+    [("?ssl_cert_reqs=required", None, "required"), ("", ssl.CERT_NONE, "none"), ("", "none", "none")],
 )
-def test_unverified_certificate_is_warned_about_once_unless_explicitly_requested(caplog, query, tls, count):
-    for _ in range(2):
-        servers.translate(f"raftplug+rediss://localhost{query}", {}, tls, {})
-    assert caplog.text.count("is not verified") == count
+def test_explicit_ssl_cert_reqs_is_used(query, given, level):
+    (server,) = servers.translate(f"raftplug+rediss://localhost{query}", {}, {"ssl_cert_reqs": given}, {})
+    assert f"ssl_cert_reqs={level}" in server
 
 
 @pytest.mark.parametrize(

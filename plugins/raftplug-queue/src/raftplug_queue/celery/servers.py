@@ -6,13 +6,11 @@ The result is a URL if all settings can be written as strings, and otherwise a r
 from __future__ import annotations
 
 import inspect
-import logging
 import os
 import re
 import ssl
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from functools import cache
 from typing import Any, Final
 from urllib.parse import parse_qsl, quote, unquote_to_bytes, urlencode
 
@@ -111,7 +109,7 @@ def translate(servers: Any, given: Mapping[str, Any], tls: Any, login: Mapping[s
     if urls.scheme_of(found[0]) == "sentinel":
         found = [_sentinel(found, given)]
         own = _tls_options(given.get("sentinel_kwargs") or {})
-        _warn_of_unset_level(given.get("sentinel_kwargs"), "")
+        _refuse_unset_level(given.get("sentinel_kwargs"), "")
         for_sentinels = {name: value for name, value in own.items() if name in ("ssl", _PROVIDER, *_TLS)}
     if tls and not all(urls.scheme_of(each).startswith(("redis", "valkey")) for each in found):
         raise InvalidArgument("broker_use_ssl applies only to a Redis: put the options of TLS into the URL")
@@ -119,24 +117,22 @@ def translate(servers: Any, given: Mapping[str, Any], tls: Any, login: Mapping[s
     for name in chosen.keys() - set(_TLS):
         raise InvalidArgument(f"unknown option {name!r} in broker_use_ssl; {reading.suggestion(name, _TLS)}")
     for url in filter(_is_redis, found):
-        _warn_of_unset_level(tls, url)
+        _refuse_unset_level(tls, url)
     added = {"ssl": "true", **chosen} if tls else {}
     return tuple(_completed(each, added, login, for_sentinels) if _is_redis(each) else each for each in found)
 
 
-def _warn_of_unset_level(tls: Any, url: str) -> None:
-    """Warn if `ssl_cert_reqs` is None.
+def _refuse_unset_level(tls: Any, url: str) -> None:
+    """Raise InvalidArgument if `ssl_cert_reqs` is None.
 
     redis-py treats None as "verify nothing", but the value usually comes from an unset environment variable.
     """
     options = {**(tls if isinstance(tls, Mapping) else {}), **dict(parse_qsl(url.partition("?")[2]))}
     if options.get("ssl_cert_reqs", "") in (None, "None"):
-        _warn('ssl_cert_reqs is None, so the certificate of the Redis is not verified: set it to "required" or "none"')
-
-
-@cache
-def _warn(text: str) -> None:
-    logging.getLogger("raftplug.queue").warning("%s", text)
+        raise InvalidArgument(
+            'ssl_cert_reqs is None, so the certificate of the Redis would not be verified: set it to "required", or '
+            'to "none" if you mean that'
+        )
 
 
 def _is_redis(server: Any) -> bool:
