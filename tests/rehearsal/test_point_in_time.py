@@ -238,12 +238,13 @@ def test_restore_uses_only_the_archive_of_the_backups_own_cluster(pair):
 
 
 @pytest.mark.slow
-def test_restore_rejects_a_group_missing_from_the_archive_unless_it_has_an_empty_folder(pair):
+def test_restore_rejects_a_group_whose_archive_folder_is_missing_or_empty(pair):
     folder = pair.archive / pair.cluster.hex() / "group-b"
     shutil.rmtree(folder)
     assert "lacks group 'b'" in pair.refusal()
     folder.mkdir()
-    result = pair.restore()
+    assert re.search("group b does not reach the backup.*--allow-incomplete", pair.refusal())
+    result = pair.restore("--allow-incomplete")
     assert result.exit_code == 0 and "group b does not reach the backup" in result.stderr
 
 

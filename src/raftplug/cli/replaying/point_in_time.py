@@ -181,7 +181,8 @@ class PointInTime:
         finding = f"the archive of group {group} does not reach the backup, so any later writes to it are missing"
         last = max((file.last for file in archive.files(span.cluster, group)), default=None)
         if last is None:
-            self._warn(finding)  # Only an operator empties a group's folder, as after an erasure.
+            # An interrupted copy of the archive looks like a folder that was emptied for an erasure.
+            self._refuse_incomplete(finding, "its folder is empty, so add a complete copy, unless you have emptied it")
         elif last < span.target:
             self._refuse_incomplete(finding, "add a newer copy of the archive")
 
