@@ -7,10 +7,12 @@ only collect what is given, so no callback runs and no file is opened.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import click
 from click.core import ParameterSource
+
+_TARGET_OPTIONS: Final = frozenset({"--group", "--prefix", "--cluster", "--config", "--data-dir", "--id"})
 
 
 class Given(NamedTuple):
@@ -48,14 +50,23 @@ def find(command: click.Command, name: str, arguments: list[str], parent: click.
             yield from find(subcommand, following, rest, outer)
 
 
-def warn_about_repeated(given: Iterable[Given]) -> None:
-    """Warn about each single-valued option that has different values, since click silently keeps only the last.
+def check_repeated(given: Iterable[Given]) -> None:
+    """Report each single-valued option that has different values, since click silently keeps only the last.
 
-    The warning omits the values, which may be secrets.
+    Most options only cause a warning, so that an alias or a wrapper can be overridden.  The messages omit the values,
+    which may be secrets.
+
+    Raises:
+        click.UsageError: the option chooses what the command acts on.
     """
     for option, values in given:
         if not (option.multiple or option.count) and any(value != values[0] for value in values):
             names = "/".join([*option.opts, *option.secondary_opts])
+            if _TARGET_OPTIONS.intersection(option.opts):
+                raise click.UsageError(
+                    f"{names} is given more than once, but this command takes one value: give it only once, and run "
+                    "the command again for each other value"
+                )
             click.echo(f"Warning: {names} is given more than once; the last value is used", err=True)
 
 
