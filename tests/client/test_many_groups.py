@@ -123,7 +123,7 @@ def test_stale_backup_of_a_surviving_node_includes_all_its_applied_entries(three
 
 
 @pytest.mark.slow
-def test_group_bootstrapped_twice_makes_backup_warn_and_status_fail(six, monkeypatch):
+def test_group_bootstrapped_twice_makes_backup_and_status_fail(six, monkeypatch):
     def found(self, group):  # As in release 0.3.0, each side bootstraps with its first group's members.
         driver, members = self._drivers[group], self._drivers[self._known.first_groups[0]].raft.configuration
         self._mark_ready(driver)
@@ -136,7 +136,10 @@ def test_group_bootstrapped_twice_makes_backup_warn_and_status_fail(six, monkeyp
         six.start(*ids, groups=dict.fromkeys(groups, Ledger))
     six.sleep(5)
     for options in ("", "--group c", "--stale", "--id n1"):
-        assert "only one side of group c" in backed_up(six, options)[1]
+        (file := six.root / "file").unlink()
+        done = run(six, f"backup {file} --timeout 20 {options}")
+        assert done.returncode == 1 and "does not count: it has only one side of group c" in done.stderr
+        assert file.exists()
     assert not backed_up(six, "--group a")[1]
     done = run(six, "status --group a")
     assert done.returncode == 1 and "group c: conflict" in done.stdout

@@ -58,7 +58,7 @@ def command(
     --timeout applies to the cut, and to each group's copy. Use `raftplug restore` to create a new cluster from it.
 
     If no node runs one of the cluster's groups, the other groups are still written, but the command exits with 1 and
-    records nothing. To back up only some groups, name them with --group.
+    records nothing. The same holds in a split brain. To back up only some groups, name them with --group.
 
     With --stale, no leader is needed: each group is copied from the running node that has applied the most entries, or
     from the node given by --id. Such a backup may lack the newest writes, even acknowledged ones, and has no
@@ -96,8 +96,9 @@ def command(
     if copying.no_cut:
         risk = "; a restore can lose messages between its groups" if len(groups) > 1 else ""
         output.note(f"warning: this backup has no consistent cut: {copying.no_cut}{risk}")
-    _warn_of_conflicts(cluster, groups, placement if id is None else {})
-    shortfall = "" if only else _shortfall(cluster, groups, placement, id, stale)
+    shortfall = _conflicts(cluster, groups, placement if id is None else {})
+    if not (shortfall or only):
+        shortfall = _shortfall(cluster, groups, placement, id, stale)
     if counts and not shortfall:
         if streams:  # Its reader may yet fail to store it.
             output.note("a stream is not recorded: once it is stored, run `raftplug backup FILE --record-only`")
@@ -221,8 +222,8 @@ def _record(cluster: ManyGroups, records: dict[str, RecordBackup], placement: Pl
     return outcomes
 
 
-def _warn_of_conflicts(cluster: ManyGroups, groups: list[str], placement: Placement) -> None:
-    """Warn about each group that two conflicting clusters serve, since the backup holds only one of the two logs.
+def _conflicts(cluster: ManyGroups, groups: list[str], placement: Placement) -> str:
+    """Describe the groups that two conflicting clusters serve, of which a backup has only one log; empty if none.
 
     One status request covers all groups that run on the same nodes.
     """
@@ -235,5 +236,5 @@ def _warn_of_conflicts(cluster: ManyGroups, groups: list[str], placement: Placem
         with suppress(RaftplugError), target.connect() as client:
             status = Search(target, True, limit).status(client, False)
             texts.update({each["group"]: each["text"] for each in status.get("conflicts", ())})
-    for group in filter(texts.__contains__, groups):
-        output.note(f"warning: the backup has only one side of group {group}: {texts[group]}; see `raftplug status`")
+    sides = [f"it has only one side of group {group}: {texts[group]}" for group in groups if group in texts]
+    return "; ".join([*sides, "resolve the conflict that `raftplug status` shows, and back up again"]) if sides else ""
