@@ -10,7 +10,7 @@ from raftplug._util.libraries import modules_in_own_packages
 from raftplug.classes.refusals import refuse
 from raftplug.classes.scan.hazards import IN_INIT
 from raftplug.classes.scan.scan import WHICH_USES, Finding, Scan
-from raftplug.errors import UnsafeCode
+from raftplug.errors import InvalidArgument, UnsafeCode
 from raftplug.typed.machine import DECLARED
 
 _MAX_FINDINGS: Final = 10
@@ -29,9 +29,12 @@ def check(kind: type, names: Iterable[str]) -> None:
 
     Raises:
         UnsafeCode: the methods have hazards.
+        InvalidArgument: `own_packages` has a module instead of a name.
     """
     for module in modules_in_own_packages(kind):
-        _logger.warning("own_packages of %s ignores the module %s: list its name instead", kind.__name__, module)
+        # Using the module's name instead would change which classes the logged calls of this code may store.
+        text = f"own_packages of {kind.__name__} has the module {module}, which would be ignored: write {module!r}"
+        refuse(kind, InvalidArgument(text))
     declared = getattr(kind, DECLARED, None)
     require_safe(kind, Scan(kind, names, declared.given() if declared else ()))
 
