@@ -192,6 +192,12 @@ def test_generated_service_plugin_has_tls_tokens_and_batching_in_under_60_lines(
 
 
 def test_listener_only_warns_about_harmless_empty_or_repeated_options(caplog):
-    listener = Listener("jobs://127.0.0.1:7000?group=a&group=b&advertise=")
-    assert (listener.options["group"], listener.options["advertise"]) == ("b", "")
-    assert all(text in caplog.text for text in ("group is given twice", "advertise is empty"))
+    listener = Listener("jobs://127.0.0.1:7000?advertise=a&advertise=b&insecure=")
+    assert (listener.options["advertise"], listener.options["insecure"]) == ("b", False)
+    assert all(text in caplog.text for text in ("advertise is given twice", "insecure is empty"))
+
+
+@pytest.mark.parametrize("query", ["group=a&group=b", "insecure=no&insecure=yes"])
+def test_listener_refuses_a_repeated_group_or_insecure_option(query):
+    with pytest.raises(InvalidArgument, match="is given twice: give it only once"):
+        Listener(f"jobs://127.0.0.1:7000?{query}")

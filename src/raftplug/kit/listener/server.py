@@ -246,6 +246,8 @@ def _options(parts: urls.URL, defaults: Mapping[str, Any]) -> dict[str, Any]:
             problem = f"service option {name} {'is given twice' if value else 'is empty'}"
             if name in _ACCESS:  # The service might be more open than intended.
                 raise InvalidArgument(problem)
+            if name in given and name in ("group", "insecure"):
+                raise InvalidArgument(f"service option {name} is given twice: give it only once")
             _warn(f"{problem}; {'the last value' if value else 'its default'} is used")
             given.pop(name, None)
             if not value:
