@@ -22,7 +22,7 @@ OWN_PACKAGES: Final = "own_packages"
 OWN_CODE_RULE: Final = (
     "Own code means the top-level packages of the class and its bases, those listed in its own_packages, and every "
     "module that no other distribution has installed. It is checked for all known kinds of nondeterminism; other "
-    "packages, only for clocks and randomness."
+    "packages, only for clocks, randomness and heapq."
 )
 
 _PLUGINS: Final = ("grpc", "http", "kv", "primitives", "queue", "sqlite", "tcp")

@@ -139,7 +139,7 @@ def check(
     NAME is a name listed by `raftplug plugins`. A package's name covers all of its entry points, each of which is
     checked separately. The exit code is 1 if a check fails. For a Replicated class, the command also prints which
     packages count as its own code. Own code gets all of the determinism checks; other packages are checked only for
-    clocks and randomness.
+    clocks, randomness and heapq.
 
     State machines are checked in scratch directories. A state machine that stores its applied index anywhere else is
     skipped, since the checks would write to its real storage.

@@ -8,7 +8,7 @@ from typing import Final
 
 from raftplug._util.libraries import modules_in_own_packages
 from raftplug.classes.refusals import refuse
-from raftplug.classes.scan.hazards import IN_INIT
+from raftplug.classes.scan.hazards import IN_INIT, IN_LIBRARY_HEAP
 from raftplug.classes.scan.scan import WHICH_USES, Finding, Scan
 from raftplug.errors import InvalidArgument, UnsafeCode
 from raftplug.typed.machine import DECLARED
@@ -60,6 +60,6 @@ def _listed(findings: list[Finding]) -> str:
     lines = "".join(f"\n  {finding}" for finding in findings[:_MAX_FINDINGS])
     if any("raftplug.logged." in finding.advice for finding in findings):
         lines += f"\nThe machine's __init__ has no time and no randomness: {IN_INIT}."
-    if any(WHICH_USES in finding.what for finding in findings):
+    if any(WHICH_USES in finding.what and finding.advice != IN_LIBRARY_HEAP for finding in findings):
         lines += f"\n{_IN_LIBRARY}"
     return f"{lines}\nMark a function with @raftplug.unchecked if this affects neither the state nor a result."

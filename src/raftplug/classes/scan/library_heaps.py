@@ -1,0 +1,47 @@
+"""Finds the calls of `heapq` in a library function that may change a list in the replicated state.
+
+`heapq` bypasses change tracking, so a keyed object would lose such a change, and a failed call would keep it.  A list
+that the function has created itself, as in a shortest-path search, is not part of the state.
+"""
+
+from __future__ import annotations
+
+import inspect
+from types import BuiltinFunctionType, CodeType
+
+from raftplug.classes.scan.steps import Step, is_comprehension
+
+
+class LibraryHeaps:
+    """Follows the variables of one code object, to tell its own lists from those that it may have been given."""
+
+    def __init__(self, code: CodeType) -> None:
+        arguments = inspect.getargs(code)
+        # By variable or attribute, as in "heap" or "self.heap": whether each value assigned so far was a new list.
+        self._is_new = dict.fromkeys([*arguments.args, *code.co_freevars], False)
+
+    def may_change_state(self, step: Step) -> bool:
+        """Take the code's next step, and return whether it calls `heapq` to change a list from elsewhere."""
+        if step.opname in ("STORE_FAST", "STORE_DEREF"):
+            self._assign(step.argval, step.inputs[0])
+        elif step.opname == "STORE_ATTR":
+            value, owner = step.inputs
+            self._assign(f"{owner.text}.{step.argval}", value)
+        if step.opname != "CALL" or len(step.inputs) < 2:
+            return False
+        function, heap, *_ = step.inputs
+        # The C module has exactly those functions of `heapq` that change their argument.
+        changes_heap = type(function.value) is BuiltinFunctionType and function.value.__module__ == "_heapq"
+        is_own = heap.opname != "EITHER" and self._is_new.get(heap.text, False)
+        return changes_heap and not is_own
+
+    def _assign(self, name: str, value: Step) -> None:
+        self._is_new[name] = self._is_new.get(name, True) and _is_new_list(value)
+
+
+def _is_new_list(step: Step) -> bool:
+    """Return whether a step yields a list display, a comprehension, or the result of `list` or `sorted`."""
+    if step.opname == "CALL" and step.inputs:
+        function = step.inputs[0]
+        return function.value is list or function.value is sorted or is_comprehension(function)
+    return step.opname == "BUILD_LIST"
