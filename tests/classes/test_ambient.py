@@ -8,6 +8,8 @@ import pytest
 
 import raftplug
 from raftplug import logged
+from raftplug.classes.refusals import ACCEPT
+from raftplug.errors import UnsafeCode
 from raftplug.testing import VirtualCluster, advance
 from support.carts import Driven
 
@@ -102,6 +104,29 @@ def test_init_uses_the_import_time_decimal_context_and_warns_if_it_is_not_the_de
     with VirtualCluster(kind) as cluster:
         assert raftplug.proxy(kind, cluster.client).all() == ["0.13", "0.12"]
     assert caplog.text.count("differs in rounding") == 1
+
+
+def imported_with_half_up(method):
+    with decimal.localcontext(rounding=decimal.ROUND_HALF_UP):
+        return type("Price", (raftplug.Replicated,), {"price": method})
+
+
+@pytest.mark.parametrize("is_keyed", [False, True])
+def test_class_is_refused_if_its_decimals_would_ignore_the_context_that_was_set_at_import(tmp_path, is_keyed):
+    kind = imported_with_half_up(lambda self: cents())
+    with pytest.raises(UnsafeCode, match=rf"(?s)differs in rounding.*localcontext.*{ACCEPT}"):
+        Driven(kind, tmp_path) if is_keyed else kind()
+
+
+def test_refused_decimal_context_gives_the_earlier_results_if_refused_code_is_accepted(monkeypatch):
+    monkeypatch.setenv(ACCEPT, "1")
+    assert imported_with_half_up(lambda self: cents())().price() == "0.12"
+
+
+def test_import_time_decimal_context_is_accepted_without_decimals_or_if_it_is_the_default(monkeypatch):
+    assert imported_with_half_up(lambda self: 1)().price() == 1
+    monkeypatch.setattr(decimal.DefaultContext, "rounding", decimal.ROUND_HALF_UP)
+    assert imported_with_half_up(lambda self: cents())().price() == "0.13"
 
 
 @pytest.mark.parametrize(("protocol", "price"), [(4, "0.12"), (5, "0.13")])

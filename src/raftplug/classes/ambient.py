@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import decimal
 import inspect
-import logging
 from collections.abc import Callable
 from contextvars import Context, ContextVar, copy_context
 from functools import wraps
@@ -57,38 +56,32 @@ def note_import(kind: type) -> None:
 
 
 def for_constructor(kind: type) -> Context:
-    """Return a new context in which to run a class's `__init__`.
-
-    The decimal settings are fixed on first use, so that every run of `__init__` computes the same values.
-    """
-    if kind not in _for_constructors:
-        _for_constructors[kind] = _set_at_import(kind)
+    """Return a new context in which to run a class's `__init__`."""
     context = fresh()
-    if (decimals := _for_constructors[kind]) is not None:
+    if (decimals := _fixed_context(kind)) is not None:
         context.run(decimal.setcontext, decimals.copy())
     return context
 
 
-def _set_at_import(kind: type) -> decimal.Context | None:
-    """Return a copy of the decimal context that was set when a class was imported, and warn that calls use another.
-
-    Return None if there was no such context, or if it equals Python's default or `decimal.DefaultContext`.
-    """
-    imported = _importers.get(kind)
-    if imported is None:
-        return None
-    of_import = _settings(imported)
+def ignored_settings(kind: type) -> list[str]:
+    """Return the names of the decimal settings that were changed when a class was imported, and that calls ignore."""
+    if (decimals := _fixed_context(kind)) is None:
+        return []
     of_calls = _settings(decimal.DefaultContext)
-    if of_import in (_settings(_PYTHONS_DEFAULT), of_calls):
-        return None
-    differences = [name for name, value in of_import.items() if value != of_calls[name]]
-    logging.getLogger("raftplug").warning(
-        "%s.__init__ uses the decimal context that was set at import, but calls use decimal.DefaultContext, which "
-        "differs in %s: set that too, or use decimal.localcontext in the methods",
-        kind.__name__,
-        " and ".join(differences),
-    )
-    return imported.copy()
+    return [name for name, value in _settings(decimals).items() if value != of_calls[name]]
+
+
+def _fixed_context(kind: type) -> decimal.Context | None:
+    """Return the decimal context that was set when a class was imported.
+
+    It is fixed on first use, so that every run of `__init__` computes the same values.  Return None if there was no
+    such context, or if it equals Python's default or `decimal.DefaultContext`.
+    """
+    if kind not in _for_constructors:
+        imported = _importers.get(kind)
+        defaults = _settings(_PYTHONS_DEFAULT), _settings(decimal.DefaultContext)
+        _for_constructors[kind] = None if imported is None or _settings(imported) in defaults else imported.copy()
+    return _for_constructors[kind]
 
 
 def _settings(context: decimal.Context) -> dict[str, Any]:

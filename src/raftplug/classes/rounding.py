@@ -1,0 +1,52 @@
+"""Refuses a class whose calls would round a `Decimal` by other rules than the program has set at import.
+
+Calls do not see the importing thread's decimal context (see ambient.py), and logged calls must replay that way.
+"""
+
+from __future__ import annotations
+
+import decimal
+import logging
+from typing import Final
+from weakref import WeakSet
+
+from raftplug.classes.ambient import ignored_settings
+from raftplug.classes.definition import MIGRATE, definition_of
+from raftplug.classes.refusals import refuse
+from raftplug.classes.scan.scan import Scan
+from raftplug.errors import UnsafeCode
+
+_checked: Final[WeakSet[type]] = WeakSet()
+
+
+def require_intended_rounding(kind: type) -> None:
+    """Raise UnsafeCode if the class `kind` uses `Decimal`, and its calls would ignore the context set at import.
+
+    Only warn if the code chooses a context itself or does not mention `Decimal`, since the scan cannot tell whether
+    that holds for every operation, including those in libraries.
+    """
+    if kind in _checked:
+        return
+    if settings := ignored_settings(kind):
+        text = (
+            f"{kind.__name__}.__init__ uses the decimal context that was set at import, but calls use "
+            f"decimal.DefaultContext, which differs in {' and '.join(settings)}: use decimal.localcontext in the "
+            "methods, or set DefaultContext too"
+        )
+        if _relies_on_current_context(kind):
+            refuse(kind, UnsafeCode(text))
+        else:
+            logging.getLogger("raftplug").warning("%s", text)
+    _checked.add(kind)
+
+
+def _relies_on_current_context(kind: type) -> bool:
+    """Return whether a class's methods, including its reads, mention `Decimal` but no context of their own."""
+    definition = definition_of(kind)
+    names = [*definition.writes, *definition.reads, MIGRATE]
+    try:
+        scan = Scan(kind, names, definition.types.classes().values(), is_thorough=True, is_latest=True)
+    except Exception:  # As in `require_safe`, an unusual object or newer bytecode must not keep a node from starting.
+        return False
+    uses_local_context = any(value is decimal.localcontext for _, value in scan.outside_values.values())
+    return decimal.Decimal in scan.named and not uses_local_context and decimal.Context not in scan.named
