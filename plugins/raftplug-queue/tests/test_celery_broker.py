@@ -39,6 +39,19 @@ def test_transport_honors_priorities_prefetch_count_and_requeue(cluster, jobs):
     assert (stats.ready, stats.reserved, stats.buried, stats.waiting) == (3, 0, 1, 0)
 
 
+@pytest.mark.parametrize(("arguments", "buried"), [({}, 0), ({"x-dead-letter-exchange": ""}, 1)])
+def test_rejected_message_is_buried_if_its_queue_has_a_dead_letter_exchange(cluster, jobs, arguments, buried):
+    with connect(cluster) as connection:
+        queue = Queue(jobs.tube, queue_arguments=arguments)(connection)
+        queue.declare()
+        for body in range(3):
+            connection.Producer().publish(body, jobs.tube)
+        queue.get().ack()
+        queue.get().reject(requeue=False)
+    stats = jobs.stats()
+    assert (stats.ready, stats.reserved, stats.buried) == (1, 0, buried)
+
+
 def test_bindings_route_messages_published_on_other_connections(cluster):
     topic = Exchange("news", "topic")
     queues = Queue("all", topic, "a.#"), Queue("one", topic, "*.b"), Broadcast("cast")

@@ -29,6 +29,7 @@ from raftplug_queue.machine.requests import MAX_U32, SECOND
 
 _logger = logging.getLogger("raftplug.queue")
 _COUNTS: Final = {"messages_ready": "ready", "messages_unacknowledged": "reserved", "consumers": "consumers"}
+_DEAD_LETTERS: Final = "x-dead-letter-exchange"
 _BACKLOG: Final = 10_000  # The length limit of a temporary queue with a message TTL, such as an event monitor's.
 _DIRECT_SUFFIX: Final = ".dq2"  # Ends the name of the durable queue that `worker_direct` declares for each worker name.
 _DIRECT_EXPIRY_US: Final = 7 * 86_400 * SECOND
@@ -43,6 +44,7 @@ class Declared(NamedTuple):
     auto_delete: bool = False
     limit: int = 0
     ttl_us: int = 0
+    keeps_rejected: bool = False
 
     @property
     def cached_us(self) -> int:
@@ -70,6 +72,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu ships no types.
         super().__init__(connection, **options)
         self._transport = connection
         self._declared: dict[str, Declared] = connection.declared
+        self._kept_if_rejected: set[str] = set()  # The tags of unsettled messages from queues with `keeps_rejected`.
         self.declarations: Declarations = connection.declarations
         self._consuming: dict[str, _Consumer] = {}
         self._feed: Feed | None = None
@@ -133,7 +136,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu ships no types.
                 warn_once("queue arguments", ", ".join(sorted(ignored)))
             limit = _BACKLOG if is_temporary and "x-message-ttl" in arguments else 0
             ttl_us = 0 if limit else min(1000 * int(arguments.get("x-expires") or 0), MAX_U32 * SECOND)
-            self._declared[queue] = Declared(is_temporary, auto_delete, limit, ttl_us)
+            self._declared[queue] = Declared(is_temporary, auto_delete, limit, ttl_us, _DEAD_LETTERS in arguments)
             if not auto_delete:  # kombu never caches the declaration of an auto_delete queue.
                 self.declarations.note(queue, self._declared[queue].cached_us / SECOND if ttl_us else None)
             return queue_declare_ok_t(queue, *self._bind(queue, "", queue))
@@ -419,6 +422,8 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu ships no types.
             (start := Start(feed, job.ticket, job.id, False)).send(at_once=True).result()
             if not start.may_run():
                 return None
+        if not no_ack and self._declared_as(job.tube.removeprefix(self._options.names)).keeps_rejected:
+            self._kept_if_rejected.add(tag)
         return message
 
     def basic_ack(self, delivery_tag: str, multiple: bool = False) -> None:
@@ -427,10 +432,13 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu ships no types.
         self._settle(delivery_tag, "delete")
 
     def basic_reject(self, delivery_tag: str, requeue: bool = False) -> None:
-        self._settle(delivery_tag, "release" if requeue else "delete")
+        # Nothing is routed to a dead-letter exchange.  A program that declares one counts on keeping the message.
+        discard = "bury" if delivery_tag in self._kept_if_rejected else "delete"
+        self._settle(delivery_tag, "release" if requeue else discard)
 
     def _settle(self, tag: str, op: str, **fields: Any) -> None:
         """Delete, release or bury (`op`) the job of the message with this delivery tag, without waiting."""
+        self._kept_if_rejected.discard(tag)
         if feed := self.feed:
             lease, ticket, id = map(int, tag.split("."))
             feed.settle(ticket, id, op, lease=lease, **fields)
@@ -440,6 +448,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu ships no types.
                 feed.pump()
 
     def basic_recover(self, requeue: bool = False) -> None:
+        self._kept_if_rejected.clear()
         if feed := self.feed:
             feed.requeue()
             feed.pump()
