@@ -95,6 +95,12 @@ class Number:
 class Retention(Number):
     """The kind of a duration after which data is deleted, so that a misread unit would lose that data."""
 
+    def unmet(self, value: Any) -> str | None:
+        """Like `Number.unmet`, but also reject less than a second, which is probably meant as a number of days."""
+        if (requirement := super().unmet(value)) is None and 0 < value < _PER_SECOND[self.unit]:
+            return "0, or at least 1000 milliseconds (a day has 86_400_000)"
+        return requirement
+
     def refuse_ambiguous(self, written: object) -> None:
         """Raise InvalidArgument if a value from a file or a variable probably means more time than it says."""
         text = str(written)
@@ -103,7 +109,7 @@ class Retention(Number):
                 f'{short(written)} means minutes, not months: write days, as in "180d", or "{found[1]}min"'
             )
         if not text.strip()[-1:].isalpha() and 0 < (number := self.parse(text)) < _DAY_MS:
-            raise InvalidArgument(f'{number} means milliseconds, not days: write a unit, as in "21d" or "{number}ms"')
+            raise InvalidArgument(f'{number} means milliseconds, not days: write a unit, as in "21d" or "6min"')
 
 
 def check_directory(path: str) -> None:

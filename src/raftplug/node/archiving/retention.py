@@ -51,8 +51,6 @@ class Retention:
         self._wall_us = clock.wall_us
         self._worker = Worker("raftplug-retention", may_wait=False, clock=clock)
         self._is_closed = False
-        if self._retention_us < _MIN_PAUSE_US:
-            _logger.warning('archive_retention_ms is only %d ms: for days, write a unit, as in "21d"', retention_ms)
 
     def is_due(self, now: int) -> bool:
         """Return whether it is time to delete old files with `sweep`.  Call it once per heartbeat."""
