@@ -265,7 +265,7 @@ def test_concurrent_backups_are_each_consistent(site):
 
 @pytest.mark.parametrize(
     ("options", "reason"),
-    [([], None), (["--stale"], "--stale"), (["--group", "a", "--stale"], "--stale"), ([], "0.10.0")],
+    [([], None), (["--stale"], "is stale"), (["--group", "a", "--stale"], "is stale"), ([], "0.10.0")],
 )
 def test_output_and_file_say_why_a_backup_has_no_consistent_cut(site, monkeypatch, options, reason):
     if reason == "0.10.0":
