@@ -86,6 +86,25 @@ def test_cached_property_or_lru_cache_on_a_replicated_class_is_rejected(cache):
                 return 0
 
 
+@pytest.mark.parametrize("outer", [property, lambda inner: functools.wraps(inner)(lambda self: inner(self))])
+def test_cache_under_a_property_or_another_decorator_is_rejected_unless_the_method_is_static(outer):
+    with pytest.raises(errors.UnsafeCode, match=r"(?s)test_scan\.py:\d+: the cache of Shop\.total.*ACCEPT_REFUSED"):
+
+        class Shop(raftplug.Replicated):
+            @outer
+            @functools.cache  # noqa: B019
+            def total(self):
+                return 0
+
+    class Squares(raftplug.Replicated):
+        @staticmethod
+        @functools.cache
+        def square(number):
+            return number * number
+
+    assert Squares().square(3) == 9
+
+
 @pytest.mark.parametrize("body", ["dict(TEMPLATE)['tags'].append(1)", "self.items = seen\nself.items.append(1)"])
 def test_a_change_of_a_constant_through_an_alias_fails_the_call_and_is_undone(load, body):
     shop = load(body)
