@@ -27,6 +27,8 @@ class Side(enum.StrEnum):
 class Fill:
     price: Decimal
     count: int = 1
+    day: date = None
+    weight: float = 0.0
 
 
 class Book(raftplug.Replicated):
@@ -65,6 +67,8 @@ def by_keyword(**kwargs):
         (by_keyword(side="BUY", fill={"price": 1.5}), [Side.BUY, Fill(Decimal("1.5"))]),
         (by_keyword(side="buy", fill=None, a="1", b=1), [Side.BUY, "1", Decimal(1)]),
         (by_keyword(fill={"~object": ["Fill", {"price": "2"}]}), [Fill(Decimal(2))]),
+        (by_keyword(fill={"price": 1, "day": None}), [Fill(Decimal(1))]),
+        (by_keyword(fill={"price": 1, "weight": float("nan")}), [Fill(Decimal(1), weight=float("nan"))]),
         (by_keyword(table={"~counter": [["a", 1]]}), [Counter(a=1)]),
         (["loose", {"1": [1.5, "**********", {"~int": "0x10"}]}, "k"], [{"1": [1.5, "**********", 16]}, "k"]),
         (["loose", {"~int": "10"}, {"~int": 8}], [16, 8]),
@@ -74,6 +78,7 @@ def by_keyword(**kwargs):
 def test_json_and_tagged_arguments_are_converted_to_the_annotated_types(call, expected):
     machine = Driven(Book).machine
     (answer,) = machine.query({calls.CONVERT: [json.dumps(call)]})[calls.CONVERTED]
+    assert answer.keys() == {"request"}
     assert repr(machine.types.decode(machine.query(codec.decode(answer["request"])))) == repr(expected)
 
 
@@ -128,6 +133,7 @@ def test_argument_conversion_error_suggests_a_json_type_tag_that_skips_the_conve
     ("call", "expected"),
     [
         *[(["strict", value], value) for value in (1.5, 8, "a", True, None, [1, "a"], {"a": [1.5]})],
+        (by_keyword(fill={"price": "2", "count": None}), [Fill(Decimal(2), None)]),
         (["prices", ["1.5", None]], [Decimal("1.5"), None]),
         (by_keyword(fill={"price": "2", "count": 5.0}), [Fill(Decimal(2), 5.0)]),
     ],

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import inspect
 import json
+from collections.abc import Mapping
 from contextlib import suppress
 from decimal import Decimal
 from typing import Any, Final, Literal, is_typeddict
@@ -175,6 +176,17 @@ class _ArgumentConverter(Converter):
             with suppress(ValueError):
                 return kind[given] if given in kind.__members__ else kind(given)
         return super()._member(kind, given, place)
+
+    def _scalar(self, kind: type, given: Any, place: Place) -> Any:
+        """Also accept a bare NaN or Infinity for a float.  Only those are parsed as floats and not as Decimals."""
+        return given if kind is type(given) is float else super()._scalar(kind, given, place)
+
+    def _fields(self, kind: type, given: Any, place: Place, stored: Mapping[str, Any], others: list[Any]) -> Any:
+        """Accept None for a field whose default is None, whatever its annotation says, as for a parameter."""
+        defaults = {} if is_typeddict(kind) else shape_of(kind).defaults({})
+        nulls = {name for name, item in given.items() if item is defaults.get(name, UNKNOWN) is None}
+        rest = {name: item for name, item in given.items() if name not in nulls}
+        return dict.fromkeys(given) | super()._fields(kind, rest, place, stored, others)
 
     def _optional(self, kind: type, stored: Any) -> set[str]:
         return set(shape_of(kind).defaults({}))
