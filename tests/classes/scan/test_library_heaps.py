@@ -43,6 +43,14 @@ def load(tmp_path, monkeypatch):
         "def use(h, x):\n if h is None: h = []\n heappush(h, x)",
         "def use(h, x):\n own = h\n if x: own = []\n heappush(own, x)",
         "def use(h, x):\n own = h or []\n heappush(own, x)",
+        "def use(h, x): heappush(h[0], x)",
+        "def use(*given): heappush(given[0], 1)",
+        "def use(h, x): heappush(h.get('jobs'), x)",
+        "def use(h, x):\n for inner in h: heappush(inner, x)",
+        "def use(h, x):\n first, second = h\n heappush(second, x)",
+        "def use(h, x):\n both = [[], h]\n heappush(both[1], x)",
+        "def use(h, x):\n heaps = {}\n heaps[x] = h\n heappush(heaps[x], x)",
+        "def use(h, x):\n def push(): heappush(h, x)\n push()",
         "def use(h, x): deeper(h)\ndef deeper(h): heapq.heapify(h)",
     ],
 )
@@ -58,6 +66,9 @@ def test_class_is_refused_if_a_library_may_use_a_stored_list_as_a_heap(load, lib
             f"def use(h, x):\n own = {new}\n heappush(own, x)\n return heapq.heappop(own)"
             for new in ("[]", "[x]", "[4, 5, 6]", "[*h]", "list(h)", "sorted(h)", "[i for i in h]")
         ),
+        "def use(h, x):\n both = [[], []]\n heappush(both[x], x)\n return heapq.heappop(both[x])",
+        "import collections\ndef use(h, x):\n by = collections.defaultdict(list)\n"
+        " heappush(by[x], x)\n return by[x][0]",
         "def use(h, x): return heapq.nsmallest(1, [x, *h])[0]",
         "class Heap:\n def __init__(self, h):\n  self.h = list(h)\n  heapq.heapify(self.h)\n"
         "def use(h, x): return Heap([x, *h]).h[0]",

@@ -19,21 +19,44 @@ class LibraryHeaps:
         arguments = inspect.getargs(code)
         # By variable or attribute, as in "heap" or "self.heap": whether each value assigned so far was a new list.
         self._is_new = dict.fromkeys([*arguments.args, *code.co_freevars], False)
+        # The variables that may lead to the caller's values, and the steps whose results do not.
+        self._given = {*self._is_new, arguments.varargs, arguments.varkw}
+        self._unrelated: set[Step] = set()
 
     def may_change_state(self, step: Step) -> bool:
-        """Take the code's next step, and return whether it calls `heapq` to change a list from elsewhere."""
+        """Take the code's next step, and return whether it calls `heapq` on a list that it may have been given."""
+        if self._is_unrelated(step):
+            self._unrelated.add(step)
         if step.opname in ("STORE_FAST", "STORE_DEREF"):
             self._assign(step.argval, step.inputs[0])
+            self._note_holder(step.argval, step.inputs[0])
         elif step.opname == "STORE_ATTR":
             value, owner = step.inputs
             self._assign(f"{owner.text}.{step.argval}", value)
+            self._note_holder(owner.text, value)
+        elif step.opname == "STORE_SUBSCR":
+            value, container, _ = step.inputs
+            self._note_holder(container.text, value)
         if step.opname != "CALL" or len(step.inputs) < 2:
             return False
         function, heap, *_ = step.inputs
         # The C module has exactly those functions of `heapq` that change their argument.
         changes_heap = type(function.value) is BuiltinFunctionType and function.value.__module__ == "_heapq"
         is_own = heap.opname != "EITHER" and self._is_new.get(heap.text, False)
-        return changes_heap and not is_own
+        return changes_heap and not is_own and heap not in self._unrelated
+
+    def _is_unrelated(self, step: Step) -> bool:
+        """Return whether a step's result is computed without any parameter or free variable, except as an index."""
+        if "LOAD_FAST" in step.opname or step.opname == "LOAD_DEREF":
+            return step.argval not in self._given
+        if step.opname == "FOR_ITER":  # It is not linked to its iterable.
+            return False
+        sources = step.inputs[:1] if step.opname == "BINARY_SUBSCR" else step.inputs
+        return self._unrelated.issuperset(sources)
+
+    def _note_holder(self, variable: str, value: Step) -> None:
+        if value not in self._unrelated:
+            self._given.add(variable)
 
     def _assign(self, name: str, value: Step) -> None:
         self._is_new[name] = self._is_new.get(name, True) and _is_new_list(value)
