@@ -118,6 +118,47 @@ def test_class_is_refused_if_its_decimals_would_ignore_the_context_that_was_set_
         Driven(kind, tmp_path) if is_keyed else kind()
 
 
+HALF_UP = {"rounding": decimal.ROUND_HALF_UP}
+
+
+def imported_with(settings, expression):
+    method = eval(f"lambda self, x='0.125': {expression}")  # noqa: S307
+    with decimal.localcontext(decimal.DefaultContext, **settings):
+        return type("Price", (raftplug.Replicated,), {"price": method})
+
+
+@pytest.mark.parametrize(
+    ("settings", "expression"),
+    [
+        (HALF_UP, "round(Decimal(x), 2)"),
+        (HALF_UP, "Decimal(x) / 3"),
+        (HALF_UP, "f'{Decimal(x):.2f}'"),
+        (HALF_UP, "Decimal(x).to_integral_value()"),
+        (HALF_UP, "Decimal(x).quantize(Decimal(1), context=None)"),
+        ({"prec": 2}, "Decimal(x) + 1"),
+    ],
+)
+def test_class_is_refused_if_an_operation_would_round_by_the_ignored_decimal_setting(settings, expression):
+    with pytest.raises(UnsafeCode, match="possibly changed after the import"):
+        imported_with(settings, expression)()
+
+
+@pytest.mark.parametrize(
+    ("settings", "expression", "result"),
+    [
+        ({"traps": [decimal.FloatOperation]}, "Decimal(x) / 5", "0.025"),
+        ({"prec": 50}, "Decimal(x) + 1", "1.125"),
+        ({"prec": 2}, "Decimal(x)", "0.125"),
+        (HALF_UP, "f'{Decimal(x) + 1}'", "1.125"),
+        (HALF_UP, "Decimal(x).quantize(Decimal('0.01'), rounding=decimal.ROUND_HALF_UP)", "0.13"),
+        (HALF_UP, "Decimal(x).quantize(Decimal('0.01'), decimal.ROUND_HALF_UP)", "0.13"),
+    ],
+)
+def test_ignored_decimal_setting_only_warns_if_no_operation_rounds_by_it(caplog, settings, expression, result):
+    assert str(imported_with(settings, expression)().price()) == result
+    assert "which differs in" in caplog.text
+
+
 def test_refused_decimal_context_gives_the_earlier_results_if_refused_code_is_accepted(monkeypatch):
     monkeypatch.setenv(ACCEPT, "1")
     assert imported_with_half_up(lambda self: cents())().price() == "0.12"

@@ -63,12 +63,12 @@ def for_constructor(kind: type) -> Context:
     return context
 
 
-def ignored_settings(kind: type) -> list[str]:
-    """Return the names of the decimal settings that were changed when a class was imported, and that calls ignore."""
+def ignored_settings(kind: type) -> dict[str, Any]:
+    """Return the decimal settings that were changed when a class was imported, and that calls ignore, by name."""
     if (decimals := _fixed_context(kind)) is None:
-        return []
+        return {}
     of_calls = _settings(decimal.DefaultContext)
-    return [name for name, value in _settings(decimals).items() if value != of_calls[name]]
+    return {name: value for name, value in _settings(decimals).items() if value != of_calls[name]}
 
 
 def _fixed_context(kind: type) -> decimal.Context | None:
