@@ -35,7 +35,8 @@ def pytest_configure():
     from celery.app.backends import BACKEND_ALIASES
 
     BACKEND_ALIASES["redisraftplug"] = "raftplug_queue.celery.backend:Backend"
-    redis.StrictRedis = partial(redis.Redis, socket_timeout=None)  # The tests block for longer than redis-py 8 waits.
+    # The tests block for longer than redis-py 8 waits, and those of Celery 5.3 ignore REDIS_PORT.
+    redis.StrictRedis = partial(redis.Redis, port=int(os.environ["REDIS_PORT"]), socket_timeout=None)
 
 
 if __name__ == "__main__":

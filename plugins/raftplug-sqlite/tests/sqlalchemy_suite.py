@@ -20,6 +20,7 @@ UNSUPPORTED = {
     "temporary_tables temp_table_reflection": "temporary tables are refused",
     "parens_in_union_contained_select_w_limit_offset": "SQLite's syntax lacks it",
     "parens_in_union_contained_select_wo_limit_offset": "SQLite's syntax lacks it",
+    "array_type": "SQLite has no arrays, and the suite of SQLAlchemy 2.0.30 lacks this default",
     "alter_column": "SQLite's syntax lacks it",
     "implicitly_named_constraints": "SQLite does not name constraints",
 }
