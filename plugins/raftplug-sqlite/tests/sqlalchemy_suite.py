@@ -10,6 +10,8 @@ import sys
 from pathlib import Path
 
 from alembic.testing.requirements import SuiteRequirements as AlembicRequirements
+from sqlalchemy import __version__
+from sqlalchemy.dialects.sqlite.base import SQLiteDialect
 from sqlalchemy.testing import exclusions
 from sqlalchemy.testing.requirements import SuiteRequirements
 
@@ -25,9 +27,10 @@ UNSUPPORTED = {
     "implicitly_named_constraints": "SQLite does not name constraints",
 }
 SUPPORTED = (
-    "views savepoints ctes window_functions autocommit isolation_level json_type intersect except_"
-    " reflects_pk_names reflect_table_options"
+    "views savepoints ctes window_functions autocommit isolation_level json_type intersect except_ reflects_pk_names"
 )
+if "get_table_options" in vars(SQLiteDialect):  # SQLAlchemy 2.0.30 lacks it.
+    SUPPORTED += " reflect_table_options"
 Requirements = type(
     "Requirements",
     (SuiteRequirements, AlembicRequirements),
@@ -37,6 +40,8 @@ Requirements = type(
     },
 )
 SELECTED = "not (test_metadata and -True])"  # These need ATTACH, but do not declare it.
+if __version__ == "2.0.30":  # It cannot reflect a quoted name of a foreign key, even from a local SQLite.
+    SELECTED += " and not test_casing_convention_changed"
 FILES = {
     "setup.cfg": "[sqla_testing]\nrequirement_cls=sqlalchemy_suite:Requirements\nprofile_file=profiles.txt\n[db]\n",
     # Without this, the suite would rewrite the URL to a local file and attach another.
