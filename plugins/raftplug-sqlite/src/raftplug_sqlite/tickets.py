@@ -34,7 +34,7 @@ from raftplug_sqlite.requests import Requests
 from raftplug_sqlite.results import Result, failure
 from raftplug_sqlite.turns import FIRST_LOCAL
 
-_POOL_WAITS_S: Final = 5.0  # The default timeout of `sqlite3`.
+_POOL_WAITS_S: Final = 1.0  # Long enough for a pool to run a commit.  All other writers wait meanwhile.
 _OWN_WRITER: Final = (
     "database is locked: this thread or task has written or locked rows on another connection; "
     "use that connection, or commit it first"
