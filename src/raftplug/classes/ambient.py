@@ -30,6 +30,13 @@ _START.run(_is_isolated.set, True)
 fresh: Final = _START.copy
 """Returns a new isolated context for one call, as in `fresh().run(work)`."""
 
+is_indexing: Final = ContextVar("raftplug_indexing", default=False)
+"""Whether the running code computes an indexed value, and so must use neither the clock nor randomness."""
+_INDEXING: Final = fresh()
+_INDEXING.run(is_indexing.set, True)
+for_index: Final = _INDEXING.copy
+"""Like `fresh`, for computing an object's indexed values."""
+
 _PYTHONS_DEFAULT: Final = decimal.Context(
     prec=28,
     rounding=decimal.ROUND_HALF_EVEN,

@@ -17,6 +17,7 @@ from raftplug.classes.evolution.history import recorded_types
 from raftplug.classes.keyed.machine import KeyedMachine
 from raftplug.classes.machine import ReplicatedMachine
 from raftplug.classes.tracking.current import here
+from raftplug.errors import MachineFailed
 
 
 class InspectedMachine(KeyedMachine):
@@ -51,10 +52,12 @@ class InspectedMachine(KeyedMachine):
         return schema is not None and recorded_types(schema.interface) is not None
 
     def rehearse(self, key: str, at: ApplyContext) -> list[bytes]:
-        """Load an object, migrate it, encode it and load it again, as a node would.  Return its snapshot."""
+        """Load an object, migrate it, encode it, load it again and index it, as a node would.  Return its snapshot."""
         with self._migrated(key, at):
             pieces = list(self.state.capture())
             self.state.load(iter(pieces), schema_follows=self.state.has_schema())
+            if self.indexer is not None and (causes := self.indexer.causes(self.subject)):
+                raise MachineFailed("; ".join(f"{name} cannot be indexed: {cause}" for name, cause in causes.items()))
         return pieces
 
     def copy(self, key: str, at: ApplyContext) -> Any:

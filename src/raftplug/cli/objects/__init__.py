@@ -6,7 +6,7 @@ from typing import Any
 
 import click
 
-from raftplug.cli.objects import export, keys, set, show, timers
+from raftplug.cli.objects import export, find, keys, messages, set, show, timers
 
 
 class _Commands(click.Group):
@@ -36,6 +36,8 @@ def command() -> None:
 
 command.add_command(show.command)
 command.add_command(keys.command)
+command.add_command(find.command)
 command.add_command(export.command)
 command.add_command(set.command)
 command.add_command(timers.command)
+command.add_command(messages.command)

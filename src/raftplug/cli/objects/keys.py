@@ -46,11 +46,14 @@ def command(
     with target.connect() as client:
         if not is_keyed(client, timeout):
             raise InvalidArgument("the group has a single instance, which has no key: see `raftplug objects show`")
-        keys = islice(_keys(client, beginning, after, timeout), limit)
-        if as_json:
-            _print_json(keys)
-        else:
-            _print_lines(keys)
+        print_keys(islice(_keys(client, beginning, after, timeout), limit), as_json)
+
+
+def print_keys(keys: Iterable[str], as_json: bool) -> None:
+    if as_json:
+        _print_json(keys)
+    else:
+        _print_lines(keys)
 
 
 def _keys(client: Client, prefix: str, after: str, timeout: float) -> Iterator[str]:

@@ -111,14 +111,14 @@ def _print(rows: list[dict[str, Any]], has_more: bool, has_keys: bool, as_json: 
         output.note("no timers")
         return
     header = ["KEY", "STATUS", "ID", "TIME", "CALL", "ERROR"]
-    cells = [[row["key"], row["status"], row["id"], _in_seconds(row["time"]), _call(row), row["error"]] for row in rows]
+    cells = [[row["key"], row["status"], row["id"], in_seconds(row["time"]), _call(row), row["error"]] for row in rows]
     first = 0 if has_keys else 1
-    output.emit_table(header[first:], [list(map(_shortened, row[first:])) for row in cells])
+    output.emit_table(header[first:], [list(map(shortened, row[first:])) for row in cells])
     if has_more:
         output.note("there are more timers: raise --limit")
 
 
-def _shortened(cell: str | None) -> str | None:
+def shortened(cell: str | None) -> str | None:
     """Cut the middle out of a long key, call or error.  --json shows them in full."""
     if not isinstance(cell, str) or len(cell) <= _WIDEST_CELL:
         return cell
@@ -126,7 +126,7 @@ def _shortened(cell: str | None) -> str | None:
     return f"{cell[:kept]}...{cell[-kept:]}"
 
 
-def _in_seconds(time: str | None) -> str | None:
+def in_seconds(time: str | None) -> str | None:
     """Shorten an ISO 8601 time in UTC to whole seconds."""
     return time and time[: len("2030-01-31T12:00:00")] + "Z"
 

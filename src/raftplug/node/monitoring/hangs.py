@@ -1,4 +1,4 @@
-"""Detects a read, write or timer that does not return, and logs the line of code at which it is."""
+"""Detects a read, write, timer or indexed property that does not return, and logs the line of code at which it is."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class _Call:
 
     Attributes:
         since: when its job began, µs.
-        entries: the first and last entry that it applies; None for a read.
+        entries: the first and last entry that it applies; None for a read or an indexed property.
         progress: the last value of the state machine's `progress_while_busy`.
         timeouts: for how many election timeouts it was seen running.
         idle_timeouts: in how many of those, counted back from now, it has reported no progress.
@@ -61,6 +61,8 @@ class Hangs:
         for group, call in self._calls.items():
             if call.idle_timeouts == STUCK_TIMEOUTS:
                 what = entries_named(*call.entries) if call.entries else "a read"
+                if _is_indexing(self._drivers[group]):
+                    what = "an indexed value"
                 where = ", called from ".join(places_in_thread(self._drivers[group].job.thread)) or _NO_STACK
                 text = "group %s: the state machine has spent %.0f s on %s, and is at %s"
                 _logger.warning(text, group, (now - call.since) / 1e6, what, where)
@@ -69,7 +71,7 @@ class Hangs:
         """Count one more check for the call that a busy replica is running.  Return None for any other job."""
         job = driver.job
         entries = None if driver.reads.running else driver.applier.running()
-        if job.since is None or not (entries or driver.reads.running):
+        if job.since is None or not (entries or driver.reads.running or _is_indexing(driver)):
             return None
         progress = _progress_of(driver)
         call = self._calls.get(driver.group)
@@ -82,6 +84,10 @@ class Hangs:
         # A long entry is a problem even if it makes progress, because it delays all writes on every replica.
         job.is_overdue = (call.timeouts if entries else call.idle_timeouts) >= STUCK_TIMEOUTS
         return call
+
+
+def _is_indexing(driver: Driver) -> bool:
+    return driver.indexing is not None and driver.indexing.indexer.is_computing
 
 
 def _progress_of(driver: Driver) -> object:

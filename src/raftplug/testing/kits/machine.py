@@ -42,7 +42,7 @@ from raftplug.errors import InvalidArgument, StateDamaged
 from raftplug.testing.kits import Check, CheckFailed, Seen
 from raftplug.testing.kits.factory import Factory
 from raftplug.testing.kits.history import History, examples, has_example_queries, mistakes, shown, write
-from raftplug.testing.kits.methods import method_names, survey
+from raftplug.testing.kits.methods import indexes, method_names, survey, survey_index
 from raftplug.testing.kits.replica import FIRST, TERM, Entry, Replica, difference, without_places
 
 __all__ = ["checks"]
@@ -103,6 +103,7 @@ def checks(
         ("a tick makes progress, 1,000 things at most", kit.ticks_make_progress, able.has_deadlines),
         ("other ticks give the same state", kit.other_ticks, able.has_deadlines),
         *((f"method {name}", partial(kit.method, name), True) for name in kit.methods),
+        *((f"index {name}", partial(kit.index, name), True) for name in kit.indexes),
     ]
     return [Check(name, partial(_run, factory, function)) for name, function, applies in found if applies]
 
@@ -128,6 +129,7 @@ class _Kit:
         replica = Replica(make)
         self.able = replica.applier.abilities
         self.methods = method_names(replica.machine)
+        self.indexes = indexes(replica.machine)
         self._make = make
         self._transitions = examples(transitions, replica.machine, "example_transition")
         asks = self.able.has_query and (queries is not None or has_example_queries(replica.machine))
@@ -208,6 +210,9 @@ class _Kit:
 
     def method(self, name: str) -> Seen:
         return self._seen_by_method[name]
+
+    def index(self, name: str) -> Seen:
+        return survey_index(Replica(self._make), self._log.entries, name)
 
     def no_source_is_used(self) -> None:
         if self._written.sources:

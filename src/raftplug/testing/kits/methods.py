@@ -18,7 +18,9 @@ from raftplug._base.constants import FAILED, SESSION_TRANSITION, TRANSITION
 from raftplug._machine.failures import describe, error_of
 from raftplug._util.faults import place_of
 from raftplug._util.foreign import text_of, type_name
-from raftplug.classes.calls import CALL, TYPED, call_in
+from raftplug.classes.calls import CALL, FIND, TYPED, call_in
+from raftplug.classes.indexes.declaration import index_names
+from raftplug.classes.indexes.search import IndexNotReady
 from raftplug.classes.keyed.machine import KeyedMachine
 from raftplug.classes.machine import ReplicatedMachine
 from raftplug.errors import QueryFailed, ReadOnlyState, TransitionFailed
@@ -73,6 +75,21 @@ def method_names(machine: Any) -> list[str]:
     if not isinstance(machine, ReplicatedMachine):
         return []
     return [*machine.state.definition.writes, *machine.state.definition.reads]
+
+
+def indexes(machine: Any) -> tuple[str, ...]:
+    """Return the names of the indexes of keyed objects; empty for any other state machine."""
+    return index_names(type(machine.subject)) if isinstance(machine, KeyedMachine) else ()
+
+
+def survey_index(replica: Replica, entries: list[Entry], name: str) -> Seen:
+    """Apply a log to keyed objects, search the index `name` after each write, and report the first error."""
+    count = {FIND: {"index": name, "count": True}}
+    for _ in _outcomes(replica, entries):
+        error = _failure_of(replica.machine, count)
+        if error is not None and error.kind != IndexNotReady.__name__:
+            return Seen(error.message, is_warning=True)
+    return Seen("every object could be indexed after every write")
 
 
 def survey(replica: Replica, entries: list[Entry], random: Random) -> dict[str, Seen]:
