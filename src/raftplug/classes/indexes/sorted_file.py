@@ -184,11 +184,11 @@ class SortedFile:
 
     def _items(self, block: _Block) -> dict[bytes, bytes]:
         """Return a block's items, and keep them in the cache."""
+        while self._cached_bytes > _CACHE_BYTES:
+            self._evict(next(iter(self._cache)))
         if block.items is not None:
             self._cache.move_to_end(block)
             return block.items
-        while self._cached_bytes > _CACHE_BYTES:
-            self._evict(next(iter(self._cache)))
         items: dict[bytes, bytes] = msgpack.unpackb(b"\xde" + block.count.to_bytes(2) + self._read(block))
         block.items = items
         block.size = block.length
