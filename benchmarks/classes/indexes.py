@@ -118,7 +118,7 @@ class Table(Postgres):
 
     async def fill(self, first: int, end: int) -> None:
         for statement in (
-            "create table accounts (key text primary key, balance bigint, email text, plan text) with (fillfactor = 70)",
+            "create table accounts (key text primary key, balance int, email text, plan text) with (fillfactor = 70)",
             f"""insert into accounts select n, random() * {BALANCES}, 'user' || n || '@example.org', 'plan-' || n % 5
                 from generate_series({first}, {end - 1}) n""",
             *(f"create index on accounts ({column}, key)" for column in ("balance", "email", "plan")),

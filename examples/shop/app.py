@@ -13,7 +13,7 @@ from raftplug_shop import NotFound, Order, Product, Shop, SoldOut
 
 import raftplug
 from raftplug import idempotent
-from raftplug.errors import ClusterError, IdempotencyConflict
+from raftplug.errors import ClusterError, IdempotencyConflict, InvalidArgument
 
 Count = Annotated[int, Query(ge=1)]
 Customer = Annotated[str, Path(pattern=r"^[\w.@-]+$", max_length=100)]
@@ -34,6 +34,7 @@ app = FastAPI(lifespan=lifespan)
 app.add_exception_handler(NotFound, lambda _, error: JSONResponse({"error": str(error)}, 404))
 app.add_exception_handler(EmptyCart, lambda _, error: JSONResponse({"error": str(error)}, 409))
 app.add_exception_handler(IdempotencyConflict, lambda _, error: JSONResponse({"error": str(error)}, 422))
+app.add_exception_handler(InvalidArgument, lambda _, error: JSONResponse({"error": str(error)}, 422))
 app.add_exception_handler(ClusterError, lambda _, error: JSONResponse({"error": str(error)}, 503))
 
 
@@ -52,6 +53,12 @@ async def supply(
 @app.get("/products/{name}")
 async def product(request: Request, name: str) -> Product:
     return await request.state.shop.product(name)
+
+
+@app.get("/products/{name}/carts")
+async def carts_with(request: Request, name: str, after: str | None = None) -> dict[str, list[str] | str | None]:
+    page = await request.state.carts.find("products", name, after=after, limit=100)
+    return {"customers": list(page), "next": page.next}
 
 
 @app.post("/reservations")

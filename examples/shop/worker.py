@@ -27,16 +27,29 @@ def confirm(shop: Shop, message):
         send(message.id, message.key, orders=[str(order.id) for order in orders])
 
 
+def handle(shop: Shop, outbox: raftplug.Outbox, batch: list[raftplug.Message]):
+    """Confirm each checkout of a batch.  One that raises is tried again later, and delays only its own customer."""
+    done = []
+    for message in batch:
+        try:
+            confirm(shop, message)
+            done.append(message)
+        except ClusterError:
+            raise
+        except Exception as error:
+            outbox.fail(message, error)
+    outbox.ack_batch(done)
+
+
 def main(url: str):
     with raftplug.Client(url, group="shop") as shop_client, raftplug.Client(url, group="carts") as carts_client:
         shop = raftplug.proxy(Shop, shop_client)
-        outbox = raftplug.outbox(raftplug.objects(Cart, carts_client), lease=10)
-        for message in outbox:
+        outbox = raftplug.outbox(raftplug.objects(Cart, carts_client), lease=10, attempts=10)
+        while batch := outbox.receive_batch(20):
             try:
-                confirm(shop, message)
-                outbox.ack(message)
+                handle(shop, outbox, batch)
             except ClusterError as error:
-                print(f"{message.id} is left for its next delivery: {error}", file=sys.stderr)
+                print(f"a batch is left for its next delivery: {error}", file=sys.stderr)
 
 
 if __name__ == "__main__":

@@ -171,22 +171,28 @@ def test_the_tutorial_runs_and_its_data_survives_a_restart(tmp_path):
 
 @pytest.mark.slow
 def test_examples_of_the_keyed_objects_and_side_effects_guides_run(capsys):
-    define, call, several = blocks((DOCS / "objects.md").read_text(), "python")
-    retry, emit, work, repair = blocks((DOCS / "side-effects.md").read_text(), "python")
+    define, call, index, find, several = blocks((DOCS / "objects.md").read_text(), "python")
+    retry, emit, work, charge, batches, repair = blocks((DOCS / "side-effects.md").read_text(), "python")
 
     def send_mail(*mail, message_id):
         raise KeyboardInterrupt(*mail)
 
-    names = {"send_mail": send_mail, "headers": {"Idempotency-Key": "k"}}
-    exec(define.replace("    def count", f"{emit}\n    def count"), names)  # noqa: S102
+    names = {"send_mail": send_mail, "book": send_mail, "headers": {"Idempotency-Key": "k"}}
+    exec(define.replace("    def count", f"{emit}\n{charge}\n    def count"), names)  # noqa: S102
     with VirtualCluster(names["raftplug_state_machines"]()["carts"]) as cluster:
         exec(call + several + retry + retry, names := {**names, "client": cluster.client})  # noqa: S102
         assert names["moved"] == (-1, 1)
         names["carts"]["alice"].checkout()
         with pytest.raises(KeyboardInterrupt, match=r"'alice', {'tea': 2}"):
             exec(work, names)  # noqa: S102
+        names["carts"]["bob"].charge(5)
+        with pytest.raises(KeyboardInterrupt, match="'bob', 5"):
+            exec(batches, names)  # noqa: S102
         exec(repair, names)  # noqa: S102
-    assert capsys.readouterr().out == "0\n['alice']\n"
+    exec(index, names)  # noqa: S102
+    with VirtualCluster(raftplug.keyed(names["Account"])) as cluster:
+        exec(find, {**names, "client": cluster.client})  # noqa: S102
+    assert capsys.readouterr().out == "0\n['alice']\n['alice'] 1\n['bob'] None\n"
 
 
 @pytest.mark.slow

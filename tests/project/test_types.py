@@ -23,6 +23,7 @@ from raftplug_kv import KV, AsyncKV, Lease
 from raftplug_primitives import AsyncCounter, AsyncLock, Lock
 from raftplug_sqlite.client import Database
 
+@raftplug.indexed("limit", "total")
 class Stock(raftplug.Replicated):
     def __init__(self, limit: int = 10) -> None:
         self.limit = limit
@@ -65,6 +66,16 @@ async def keyed(client: Client) -> None:
     assert_type(stocks.keys("a", limit=1), list[str])
     assert_type(await later.keys("a"), list[str])
     await later.delete(1)  # wrong
+    page = stocks.find("limit", below=100, limit=50)
+    assert_type(await later.find("limit", 1, after=page.next), raftplug.Page)
+    assert_type(page[0], str)
+    assert_type(await later.count("total", at_least=1), int)
+    stocks.find("limit", belwo=100)  # wrong
+    raftplug.logged.emit("line", lane="ledger")
+    outbox = raftplug.outbox(stocks, attempts=10)
+    assert_type(outbox.ack_batch(outbox.receive_batch(100)), int)
+    assert_type(outbox.fail(outbox.failed_messages()[0], ValueError()), bool)
+    assert_type(await raftplug.outbox(later).retry_messages(await raftplug.outbox(later).failed_messages()), int)
     both = raftplug.Call("a", Stock.add, "tea"), raftplug.Call.delete("b")
     assert_type(await later.atomically(*both), tuple[int, bool])
     raftplug.Call("a", Stock.add, 1)  # wrong

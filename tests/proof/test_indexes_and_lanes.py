@@ -1,6 +1,7 @@
 """Runs one seed of indexes_and_lanes.py.  `.ci/long` runs new seeds."""
 
 import pytest
+
 from indexes_and_lanes import search
 
 pytestmark = pytest.mark.sim

@@ -213,6 +213,7 @@ class Storefront(ExitStack):
         self.ask("POST", "/carts/greedy/items?product=jam", "used")
         self.ask("POST", "/carts/greedy/items?product=oil", "used", status=422)
         self.post(f"/carts/greedy/items?product=oil&count={STOCK}")
+        assert self.ask("GET", "/products/oil/carts") == {"customers": ["greedy"], "next": None}
         refused = self.post("/carts/greedy/checkout")
         assert self.ask("GET", "/carts/greedy") == {}
         outbox = raftplug.outbox(raftplug.objects(raftplug.Replicated, self.carts, PATIENCE_S))

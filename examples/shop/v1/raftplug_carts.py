@@ -1,6 +1,6 @@
 """A cart for each customer."""
 
-from raftplug import Replicated, hookimpl, keyed, logged, replicated
+from raftplug import Replicated, hookimpl, indexed, keyed, logged, replicated
 
 KEPT_DAYS = 30
 
@@ -9,6 +9,7 @@ class EmptyCart(Exception):
     pass
 
 
+@indexed("products")
 class Cart(Replicated):
     def __init__(self):
         self.items = {}
@@ -26,13 +27,17 @@ class Cart(Replicated):
         """Send the items to the order worker through the outbox.  Return the id that the confirmation will carry."""
         if not self.items:
             raise EmptyCart(f"the cart of {logged.key()} is empty")
-        id = logged.emit(self.items)
+        id = logged.emit(self.items, lane="orders")  # A customer's checkouts are handled in order.
         self._clear()
         return id
 
     def _clear(self):
         logged.cancel(self.timer)
         self.items = {}
+
+    @property
+    def products(self) -> list[str]:
+        return list(self.items)
 
     def contents(self) -> dict[str, int]:
         return self.items

@@ -1,6 +1,6 @@
 """A cart for each customer.  Version 2 also counts the units in each cart."""
 
-from raftplug import Replicated, hookimpl, keyed, logged, replicated
+from raftplug import Replicated, hookimpl, indexed, keyed, logged, replicated
 
 KEPT_DAYS = 30
 
@@ -9,6 +9,7 @@ class EmptyCart(Exception):
     pass
 
 
+@indexed("products")
 class Cart(Replicated):
     version = 2
 
@@ -36,7 +37,7 @@ class Cart(Replicated):
         """Send the items to the order worker through the outbox.  Return the id that the confirmation will carry."""
         if not self.items:
             raise EmptyCart(f"the cart of {logged.key()} is empty")
-        id = logged.emit(self.items)
+        id = logged.emit(self.items, lane="orders")  # A customer's checkouts are handled in order.
         self._clear()
         return id
 
@@ -44,6 +45,10 @@ class Cart(Replicated):
         logged.cancel(self.timer)
         self.items = {}
         self.units = 0
+
+    @property
+    def products(self) -> list[str]:
+        return list(self.items)
 
     def contents(self) -> dict[str, int]:
         return self.items

@@ -33,7 +33,10 @@ def test_sorted_file_agrees_with_a_dict_and_keeps_no_removed_name(tmp_path, seed
         name = b"<%03d>" % random.randrange(400)
         value = random.choice([b"", b"", b"", b"<%03d" % random.randrange(400), b"z" * random.randrange(600)])
         if random.random() < (0.25 if step < 1_500 else 0.8):
-            assert file.swap(name, None) == model.pop(name, None)
+            if name in model and step % 2:
+                file.remove(name, model.pop(name))
+            else:
+                assert file.swap(name, None) == model.pop(name, None)
             removed.add(name)
         else:
             if name in model:
@@ -51,6 +54,16 @@ def test_sorted_file_agrees_with_a_dict_and_keeps_no_removed_name(tmp_path, seed
     file.sync()
     stored = path.read_bytes() + msgpack.packb(file.root())
     assert [name for name in removed - model.keys() if name in stored] == []
+    file.close()
+
+
+def test_remove_is_not_misled_by_an_item_that_contains_the_bytes_of_another(tmp_path):
+    file, decoy = SortedFile(tmp_path / "f"), msgpack.packb({b"b": b""})
+    file.add(b"a", decoy)
+    file.add(b"b", b"")
+    file = reopened(file, tmp_path / "f")
+    file.remove(b"b", b"")
+    assert [*file.scan(b"", b"z")] == [(b"a", decoy)]
     file.close()
 
 
@@ -79,9 +92,7 @@ def test_sorted_file_raises_instead_of_returning_damaged_data(tmp_path, fault):
     with pytest.raises(Damaged):
         list(file.scan(b"", b"\xff"))
     with pytest.raises(Damaged):
-        start = b""
-        while start is not None:
-            start = file.verify(start)
+        file.verify(b"100")
     file.close()
 
 

@@ -8,6 +8,7 @@ _HOOKS = "tests/classes/tracking/test_hooks.py::test_"
 _ITERATORS = "tests/classes/tracking/test_iterators.py::test_"
 _BUDGET = "tests/classes/ledger/test_timer_budget.py::test_"
 _MIGRATIONS = "tests/classes/evolution/test_incomplete_migrations.py::test_"
+_LANES = "tests/classes/ledger/test_outbox_lanes.py::test_"
 _PERIODIC = "tests/classes/evolution/test_periodic_timers.py::test_"
 
 # For each switch of `Rules`: a test of the present rule, and a test of the rule that earlier entries keep.
@@ -55,6 +56,10 @@ _SWITCHES = {
     "checks_zones": (
         _REFUSALS + "result_that_would_lose_its_daylight_saving_rules_fails_its_call_from_protocol_9_on",
         _REFUSALS + "result_that_would_lose_its_daylight_saving_rules_fails_its_call_from_protocol_9_on",
+    ),
+    "has_lanes": (
+        _LANES + "lane_delivers_a_message_only_after_the_earlier_ones_were_acknowledged",
+        _LANES + "entry_before_protocol_9_is_refused_as_by_earlier_releases_and_a_timer_waits",
     ),
 }
 

@@ -100,6 +100,22 @@ class SortedFile:
                 return
         self.swap(name, value)
 
+    def remove(self, name: bytes, value: bytes) -> None:
+        """Remove an item that the map has.  If its block is on disk, cut the item out instead of decoding the block."""
+        number = bisect_right(self._starts, name) - 1
+        block = self._blocks[number]
+        if block.items is None and len(block.pages) == 1 and block.count > 1 and name != self._starts[number]:
+            item = _encoded({name: value})
+            before, *after = self._read(block).split(item)
+            if len(after) == 1:  # Otherwise the same bytes also occur by chance, inside other items.
+                self._write_at(block.pages[0] * _PAGE_BYTES + len(before), after[0] + bytes(len(item)))
+                block.length -= len(item)
+                block.crc = crc32(after[0], crc32(before))
+                block.count -= 1
+                block.valued -= bool(value)
+                return
+        self.swap(name, None)
+
     def swap(self, name: bytes, value: bytes | None) -> bytes | None:
         """Set a name's value, and return its former value.  None stands for a name that is not in the map."""
         number = bisect_right(self._starts, name) - 1
@@ -208,10 +224,10 @@ class SortedFile:
 
     def _read(self, block: _Block) -> bytes:
         parts = []
-        for page in block.pages:
+        for position, page in enumerate(block.pages):
             self._file.seek(page * _PAGE_BYTES)
-            parts.append(self._file.read(_PAGE_BYTES))
-        data = b"".join(parts)[: block.length]
+            parts.append(self._file.read(min(_PAGE_BYTES, block.length - position * _PAGE_BYTES)))
+        data = b"".join(parts)
         if crc32(data) != block.crc:
             raise Damaged(f"page {block.pages[0]} is corrupt")
         return data
