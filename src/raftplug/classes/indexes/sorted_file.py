@@ -64,6 +64,7 @@ class SortedFile:
     def __init__(self, path: Path, root: Any = None) -> None:
         self._starts: list[bytes]  # A block has the names from its start up to that of the next block.
         self._free: list[int]
+        self._end: int  # The number of pages in the file.
         self._starts, blocks, self._free, self._end = root or ([b""], [[()]], [], 0)
         self._blocks = [_Block(tuple(pages), *rest) for pages, *rest in blocks]
         self._cache = OrderedDict[_Block, None]()  # The least recently used block comes first.
@@ -254,7 +255,7 @@ class SortedFile:
         if self._free:
             return self._free.pop()
         self._end += 1
-        return int(self._end) - 1
+        return self._end - 1
 
     def _write_at(self, offset: int, data: bytes) -> None:
         self._file.seek(offset)
