@@ -14,13 +14,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from random import Random
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from raftplug._machine.apply_context import ApplyContext
 from raftplug.classes.calls import TimersOverdue
-
-if TYPE_CHECKING:
-    from raftplug.classes.machine import ReplicatedMachine
+from raftplug.classes.state import State
 
 _TIMERS_AT_ONCE: Final = 1_000
 _TIMERS_PER_BATCH: Final = 100  # Progress is checked after each batch.
@@ -36,8 +34,8 @@ class _Backlog(NamedTuple):
 class CatchUp:
     """Runs the due timers that must precede the call in the log entry `at`, for one object after another."""
 
-    def __init__(self, machine: ReplicatedMachine, at: ApplyContext) -> None:
-        self._state = machine.state
+    def __init__(self, state: State, at: ApplyContext) -> None:
+        self._state = state
         self._at = at
         self._timers_left = _TIMERS_AT_ONCE
         self._random: Random | None = None
