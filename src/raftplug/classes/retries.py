@@ -15,11 +15,14 @@ from raftplug._machine.apply_context import ApplyContext
 from raftplug._util.foreign import short
 from raftplug.classes import calls
 from raftplug.classes.ledger.failed_timers import Failure
+from raftplug.classes.ledger.ledger import Ledger
 from raftplug.errors import InvalidArgument
 
 if TYPE_CHECKING:
     from raftplug.classes.evolving import EvolvingState
-    from raftplug.classes.machine import ReplicatedMachine
+
+ChangeObject = Callable[[str, ApplyContext, Callable[..., Any], Any], int]
+"""Called as `(key, at, work, argument)`: loads an object, calls `work(argument, at)`, and returns the bytes loaded."""
 
 # Limits on the work per log entry, so that subsequent calls are not delayed for long.
 _TIMERS_AT_ONCE: Final = 250
@@ -32,10 +35,14 @@ class Resolution:
     A retry only makes a timer due.  The next tick runs it, under the same limits and rules as any other timer.
     """
 
-    def __init__(self, machine: ReplicatedMachine, request: dict[str, Any]) -> None:
+    def __init__(
+        self, request: dict[str, Any], state: EvolvingState, ledger: Ledger, change_object: ChangeObject
+    ) -> None:
         """Parse `request`, whose only key is the action (retry or discard), mapped to a failure id or a range."""
-        self._machine = machine
-        self._failed_timers = machine.ledger.failed_timers
+        self._state = state
+        self._ledger = ledger
+        self._failed_timers = ledger.failed_timers
+        self._change_object = change_object
         ((self._action, self._selection),) = request.items()
         self._count = 0  # The number of timers retried or discarded so far.
 
@@ -48,13 +55,13 @@ class Resolution:
         match self._selection:
             case str(id):
                 if (failure := self._failed_timers.get(id)) is not None:
-                    self._machine.change_object(failure.key, at, self._resolve, failure)
+                    self._change_object(failure.key, at, self._resolve, failure)
                 return bool(self._count)
             case [str(after), str(last)]:
                 if self._action == calls.DISCARD_TIMERS and not after:
                     # The range starts at the beginning.  So also clear the reports about timers that failed under
                     # earlier releases, which did not keep the timers themselves.
-                    self._machine.ledger.dropped_timers.clear()
+                    self._ledger.dropped_timers.clear()
                 position = self._resolve_range(after, last, at)
                 return [self._count, position]
         raise InvalidArgument(f"expected the id of a failed timer, or [AFTER, LAST], not {short(self._selection)}")
@@ -69,7 +76,7 @@ class Resolution:
                 return None
             position = failure.id
             try:
-                sizes[failure.key] = self._machine.change_object(failure.key, at, self._resolve, failure)
+                sizes[failure.key] = self._change_object(failure.key, at, self._resolve, failure)
             except MigrationFailed:
                 # The timer's object cannot be migrated, so the timer stays.  End this batch here; the next one starts
                 # after this timer, which therefore does not block the later ones.
@@ -82,7 +89,7 @@ class Resolution:
 
     def _resolve(self, failure: Failure, at: ApplyContext) -> None:
         """Retry or discard one failed timer, whose object is already loaded, and remove it from the failure index."""
-        state = self._machine.state
+        state = self._state
         if state.timers.has_failed(failure.timer):  # A migration during that load may have cancelled the timer.
             if self._action == calls.RETRY_TIMERS:
                 change_timers(state, at, state.timers.retry, failure.timer, at.time_us)
