@@ -27,7 +27,7 @@ MUTANTS = (
         "a correction creates a keyed object",
         "classes/corrections/execution.py",
         "correct",
-        "if not machine.has_object():",
+        "if not exists:",
         "if False:",
         tests=(_TESTS + "correction_of_a_missing_key_fails_and_creates_no_object",),
     ),

@@ -11,6 +11,8 @@ from typing import TYPE_CHECKING, Any
 
 from raftplug._machine.apply_context import ApplyContext
 from raftplug.classes import calls
+from raftplug.classes.corrections.execution import correct
+from raftplug.classes.corrections.preview import preview
 from raftplug.classes.keyed.execution import LARGEST_OBJECT, PREFIX
 from raftplug.classes.store.store import Row
 from raftplug.classes.tracking.current import here
@@ -36,7 +38,7 @@ class Unmigrated:
             shows_secrets: whether the result reveals the values of secrets.
         """
         with self._as_stored() as row:
-            seen = self._machine.preview_correction(text, as_is, shows_secrets)
+            seen = preview(self._machine.state, text, as_is, shows_secrets, exists=True)
             self._corrected(row, seen | {"reason": ""}, quota=0)
         return seen
 
@@ -73,7 +75,7 @@ class Unmigrated:
         state = machine.state
         size_before = state.measured().settle()
         state.size = None  # Turn off the usual size check at the end of a call; the size is checked below.
-        state.atomically(machine.apply_correction, correction)
+        state.atomically(lambda: correct(state, correction, exists=True))
         growth = state.measured().settle() - size_before
         if growth > 0 and row.size + growth > LARGEST_OBJECT:
             raise TooLarge(f"the object would exceed the limit of {LARGEST_OBJECT:,} bytes: nothing was changed")
