@@ -103,6 +103,16 @@ class EvolvingState(State):
                 self.parameters = check_parameters(type(self.subject), calls, parameters)
         self.effects = self.changes = 0  # Reset the checksums of recent changes: no log entry caused this load.
 
+    def apply_own_schema(self, time_us: int) -> ClassSchema | None:
+        """Prepare a dry run of `migrate`: apply the running code's schema to this temporary copy, and return it.
+
+        In a real upgrade, this schema would be logged and applied first.  A state without a schema is left as it is.
+        """
+        schema = self.shaper.own if self.has_schema() else None
+        if schema is not None:
+            self.shaper.apply_schema(schema, time_us)
+        return schema
+
     def upgrading(self, schema: ClassSchema | None, time_us: int) -> AbstractContextManager[None]:
         """Return a context manager that upgrades the state to a new class version.
 

@@ -15,6 +15,7 @@ from raftplug._machine.apply_context import ApplyContext
 from raftplug.classes import local_keys
 from raftplug.classes.evolution.history import recorded_types
 from raftplug.classes.keyed.machine import KeyedMachine
+from raftplug.classes.keyed.steps import Upgrade
 from raftplug.classes.machine import ReplicatedMachine
 from raftplug.classes.tracking.current import here
 from raftplug.errors import MachineFailed
@@ -40,8 +41,9 @@ class InspectedMachine(KeyedMachine):
         try:
             self._load(key, self._table.get(key), time_us=0)
             self._schema_versions.check_loaded()
-            self._take_own_schema(at.time_us)
-            self._migrate(key, at.index, at.epoch, at.time_us, at.wall_us, seed=b"", version=self.version)
+            schema = self.state.apply_own_schema(at.time_us)
+            upgrade = Upgrade(at.index, at.epoch, at.time_us, at.wall_us, seed=b"", machine_version=self.version)
+            self._migrate(key, schema, upgrade)
             yield
         finally:
             here.key = outer_key

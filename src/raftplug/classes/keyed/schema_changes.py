@@ -98,8 +98,8 @@ class SchemaChange:
         try:
             with self._all_or_nothing():
                 for key in self._first_objects():
-                    self._machine._take_own_schema(at.time_us)
-                    self._machine._migrate(key, *_upgrade_at(at))
+                    schema = self._state.apply_own_schema(at.time_us)
+                    self._machine._migrate(key, schema, _upgrade_at(at))
         except MigrationFailed as error:
             raise MigrationFailed(f"object {short(self._machine._key_on_trial)}: {error}") from error
 
@@ -130,7 +130,7 @@ class SchemaChange:
         cannot be undone, so this is the last chance to keep a rollback possible when `migrate` is plainly broken.
         """
         for key in self._first_objects():
-            self._machine._migrate_with(schema, key, upgrade)
+            self._machine._migrate(key, schema, upgrade)
 
     def _first_objects(self) -> Iterator[str]:
         """Load the first few objects in key order, for a trial migration, and yield each key while it is loaded.
@@ -156,7 +156,7 @@ class SchemaChange:
         here.key = _NEW_OBJECT
         self._machine._load(_NEW_OBJECT, row=None, time_us=0)
         # Use time 0, because the template's timers are relative: each new object adds its creation time to them.
-        self._machine._migrate_with(schema, _NEW_OBJECT, upgrade._replace(time_us=0))
+        self._machine._migrate(_NEW_OBJECT, schema, upgrade._replace(time_us=0))
 
     def _record_upgrade(self, schema: ClassSchema | None, upgrade: Upgrade) -> None:
         """Record a version upgrade as pending, until the background migration (the sweep) has converted all rows."""
