@@ -9,6 +9,7 @@ code and the group's logged upgrades, and only a log entry changes a row's conte
 
 machine.py          the state machine that a replica drives, and its factory
 execution.py        loads a request's object from the cache or the table, and records its changes
+flyweight.py        converts a loaded object, and loads rows for checks, trial migrations and corrections
 cache.py            the write-back cache of decoded objects
 transactions.py     atomic calls to several objects in one log entry
 group.py            the group's replicated state apart from its rows

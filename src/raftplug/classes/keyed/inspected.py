@@ -43,7 +43,7 @@ class InspectedMachine(KeyedMachine):
             self._schema_versions.check_loaded()
             schema = self.state.apply_own_schema(at.time_us)
             upgrade = Upgrade(at.index, at.epoch, at.time_us, at.wall_us, seed=b"", machine_version=self.version)
-            self._migrate(key, schema, upgrade)
+            self._flyweight().migrate(key, schema, upgrade)
             yield
         finally:
             here.key = outer_key

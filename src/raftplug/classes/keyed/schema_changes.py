@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 from copy import deepcopy
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from raftplug._machine.adapters import MigrationFailed
 from raftplug._machine.apply_context import ApplyContext
@@ -21,14 +21,12 @@ from raftplug.classes.evolution.schemas import ClassSchema, interface_at
 from raftplug.classes.keyed import sweep
 from raftplug.classes.keyed.edit_check import EditCheck
 from raftplug.classes.keyed.execution import PREFIX
+from raftplug.classes.keyed.flyweight import NEW_OBJECT, dump_as_template
 from raftplug.classes.keyed.steps import Step, Upgrade
 from raftplug.classes.tracking.current import here
 
 if TYPE_CHECKING:
     from raftplug.classes.keyed.machine import KeyedMachine
-
-_NEW_OBJECT: Final = ""
-"""The key of the template for new objects.  No real object has an empty key."""
 
 
 def _upgrade_at(at: ApplyContext) -> Upgrade:
@@ -55,7 +53,7 @@ class SchemaChange:
             if self._steps.changes_objects(schema):
                 self._add_step(Step(schema, at.time_us))
             self._start_objects_with(schema)
-            EditCheck(self._machine).check_object(_NEW_OBJECT)
+            EditCheck(self._machine).check_object(NEW_OBJECT)
 
     def raise_version(self, at: ApplyContext) -> None:
         """Upgrade the group to the class version that takes effect at the entry `at`.
@@ -81,7 +79,7 @@ class SchemaChange:
             group.needs_migrate = group.needs_migrate or definition.migrates
             self._record_upgrade(schema, upgrade)
             if not is_latest_version:
-                group.initial = self._machine._dump_as_template()
+                group.initial = dump_as_template(self._state, self._machine._schema_versions)
                 if schema is not None:
                     self._steps.base = group.initial
                     self._steps.set_latest(schema, self._state.interface)
@@ -99,7 +97,7 @@ class SchemaChange:
             with self._all_or_nothing():
                 for key in self._first_objects():
                     schema = self._state.apply_own_schema(at.time_us)
-                    self._machine._migrate(key, schema, _upgrade_at(at))
+                    self._machine._flyweight().migrate(key, schema, _upgrade_at(at))
         except MigrationFailed as error:
             raise MigrationFailed(f"object {short(self._machine._key_on_trial)}: {error}") from error
 
@@ -130,7 +128,7 @@ class SchemaChange:
         cannot be undone, so this is the last chance to keep a rollback possible when `migrate` is plainly broken.
         """
         for key in self._first_objects():
-            self._machine._migrate(key, schema, upgrade)
+            self._machine._flyweight().migrate(key, schema, upgrade)
 
     def _first_objects(self) -> Iterator[str]:
         """Load the first few objects in key order, for a trial migration, and yield each key while it is loaded.
@@ -153,10 +151,10 @@ class SchemaChange:
 
         The result stays in the state machine as the currently loaded object.
         """
-        here.key = _NEW_OBJECT
-        self._machine._load(_NEW_OBJECT, row=None, time_us=0)
+        here.key = NEW_OBJECT
+        self._machine._load(NEW_OBJECT, row=None, time_us=0)
         # Use time 0, because the template's timers are relative: each new object adds its creation time to them.
-        self._machine._migrate(_NEW_OBJECT, schema, upgrade._replace(time_us=0))
+        self._machine._flyweight().migrate(NEW_OBJECT, schema, upgrade._replace(time_us=0))
 
     def _record_upgrade(self, schema: ClassSchema | None, upgrade: Upgrade) -> None:
         """Record a version upgrade as pending, until the background migration (the sweep) has converted all rows."""
@@ -205,9 +203,9 @@ class SchemaChange:
         else:
             # The schema's version is not in effect yet.  New objects will be migrated too, so they must start from
             # the old version's initial state.
-            here.key = _NEW_OBJECT
+            here.key = NEW_OBJECT
             machine._read_body(*steps.base)
             state.shaper.apply_schema(schema, time_us=0)
             interface = state.interface | {"fields": known_fields | state.interface["fields"]}
-            group.initial = machine._dump_as_template()
+            group.initial = dump_as_template(state, machine._schema_versions)
         steps.set_latest(schema, interface)
