@@ -186,7 +186,7 @@ def test_startup_checks_all_objects_after_a_class_is_unfrozen_but_not_after_an_a
     pieces = baskets.snapshot()
     with pytest.raises(errors.InvalidArgument, match=r"object 'bob'.*must stay frozen"):
         baskets.restart(basket(MutableLine), pieces)
-    monkeypatch.setattr("raftplug.classes.keyed.machine.KeyedMachine._check_objects", None)
+    monkeypatch.setattr(EditCheck, "check_objects", None)
     baskets.restart(basket(FrozenLine, tags=[], code_version="edited"), pieces)
     assert baskets.read("bob", "summary") == [["tea"], 0]
 

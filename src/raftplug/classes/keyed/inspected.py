@@ -27,8 +27,9 @@ class InspectedMachine(KeyedMachine):
     The `at` argument of its methods is the log entry at which the class's version would take effect.
     """
 
-    def _check_objects(self, keys: Iterable[str]) -> None:
+    def _check_code(self, keys: Iterable[str], head: dict[str, Any]) -> None:
         """Skip the startup check of objects.  The caller loads each object itself, and so sees every failure."""
+        super()._check_code((), head)
 
     @contextmanager
     def _migrated(self, key: str, at: ApplyContext) -> Iterator[None]:

@@ -19,7 +19,6 @@ from raftplug._machine.apply_context import ApplyContext
 from raftplug._util.foreign import short
 from raftplug.classes.evolution.schemas import ClassSchema, interface_at
 from raftplug.classes.keyed import sweep
-from raftplug.classes.keyed.edit_check import EditCheck
 from raftplug.classes.keyed.execution import PREFIX
 from raftplug.classes.keyed.flyweight import NEW_OBJECT, dump_as_template
 from raftplug.classes.keyed.steps import Step, Upgrade
@@ -53,7 +52,7 @@ class SchemaChange:
             if self._steps.changes_objects(schema):
                 self._add_step(Step(schema, at.time_us))
             self._start_objects_with(schema)
-            EditCheck(self._machine).check_object(NEW_OBJECT)
+            self._machine._edit_check().check_object(NEW_OBJECT)
 
     def raise_version(self, at: ApplyContext) -> None:
         """Upgrade the group to the class version that takes effect at the entry `at`.
