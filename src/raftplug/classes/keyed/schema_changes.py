@@ -1,7 +1,7 @@
 """Applies log entries that change the class of all keyed objects: a new *schema* (class description) or version.
 
 Such an entry does not rewrite any row.  It records a step to be applied to the rows later (see steps.py), schedules a
-sweep, and computes the *template*: the initial state of new objects.  It takes effect atomically.
+sweep, and computes the *template*: the initial state of new objects.
 
 During a rollout, the schema of the next version is logged before that version is in effect.  New objects then start
 from `Steps.base`, the initial state of the version in effect, plus the additions from the logged schema.
@@ -9,10 +9,8 @@ from `Steps.base`, the initial state of the version in effect, plus the addition
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
-from copy import deepcopy
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterator
+from typing import Any
 
 from raftplug._machine.adapters import MigrationFailed
 from raftplug._machine.apply_context import ApplyContext
@@ -20,72 +18,98 @@ from raftplug._util.foreign import short
 from raftplug.classes.evolution.schemas import ClassSchema, interface_at
 from raftplug.classes.keyed import sweep
 from raftplug.classes.keyed.execution import PREFIX
-from raftplug.classes.keyed.flyweight import NEW_OBJECT, dump_as_template
+from raftplug.classes.keyed.flyweight import NEW_OBJECT, Flyweight, dump_as_template
 from raftplug.classes.keyed.steps import Step, Upgrade
+from raftplug.classes.store.store import Table
 from raftplug.classes.tracking.current import here
-
-if TYPE_CHECKING:
-    from raftplug.classes.keyed.machine import KeyedMachine
 
 
 def _upgrade_at(at: ApplyContext) -> Upgrade:
     return Upgrade(at.index, at.epoch, at.time_us, at.wall_us, at.random().randbytes(8), at.version)
 
 
-class SchemaChange:
-    """Applies one log entry with a new schema or class version to a `KeyedMachine`."""
+class Trial:
+    """Selects the objects on which `migrate` is tried before an upgrade, and remembers where that failed.
 
-    def __init__(self, machine: KeyedMachine) -> None:
-        self._machine = machine
-        self._state = machine.state
-        self._group = machine._group
-        self._steps = machine._steps
+    Attributes:
+        key: the object that is being tried.  After a trial, the object on which it failed, or None.
+    """
+
+    def __init__(self) -> None:
+        self.key: str | None = None
+
+    def objects(self, flyweight: Flyweight, table: Table) -> Iterator[str]:
+        """Load the first few objects in key order, and yield each key while it is loaded.
+
+        The number and total size of the objects are limited, so that one log entry does not take long.
+        """
+        bytes_left = sweep.BYTES_PER_ENTRY
+        for key in table.keys(prefix="", after="", limit=sweep.OBJECTS_PER_ENTRY):
+            if bytes_left <= 0:
+                break
+            here.key = key
+            self.key = key
+            bytes_left -= flyweight.load_checked(key, table.get(key)).size
+            yield key
+        self.key = None
+
+
+class SchemaChange:
+    """Applies one log entry with a new schema or class version to the group's records.
+
+    If a method raises, the caller must roll those records back.
+    """
+
+    def __init__(self, flyweight: Flyweight, table: Table, trial: Trial) -> None:
+        self._flyweight = flyweight
+        self._state = flyweight.state
+        self._group = flyweight.group
+        self._steps = flyweight.steps
+        self._schema_versions = flyweight.schema_versions
+        self._table = table
+        self._trial = trial
 
     def adopt_schema(self, schema: ClassSchema, at: ApplyContext) -> None:
-        """Make `schema`, from the log entry `at`, the group's schema.  Existing rows are converted later.
+        """Make `schema`, from the log entry `at`, the group's schema.  Existing rows are converted later."""
+        if not self._steps.base:  # This is the group's first schema.
+            self._steps.base = self._group.initial
+        if self._steps.changes_objects(schema):
+            self._add_step(Step(schema, at.time_us))
+        self._start_objects_with(schema)
 
-        If this code could not run a new object under that schema, raise and change nothing.
-        """
-        with self._all_or_nothing():
-            if not self._steps.base:  # This is the group's first schema.
-                self._steps.base = self._group.initial
-            if self._steps.changes_objects(schema):
-                self._add_step(Step(schema, at.time_us))
-            self._start_objects_with(schema)
-            self._machine._edit_check().check_object(NEW_OBJECT)
-
-    def raise_version(self, at: ApplyContext) -> None:
+    def raise_version(self, at: ApplyContext, own_template: Callable[[], list[Any]]) -> None:
         """Upgrade the group to the class version that takes effect at the entry `at`.
 
+        `own_template` returns the template that this code's `__init__` creates, for a group that has no schema.
+
         Raises:
-            MigrationFailed: `migrate` failed in a trial on the first objects.  Nothing has changed.
+            MigrationFailed: `migrate` failed in a trial on the first objects.
         """
         group = self._group
         definition = self._state.definition
         schema = self._steps.schema
         upgrade = _upgrade_at(at)
         new_version = at.version - 1  # The state machine's version is the class's version plus one.
-        with self._all_or_nothing():
-            self._try_migration(schema, upgrade)
-            # New objects are copied from a template, which must now have the new version.  A replica that replays its
-            # log may pass through versions older than its code, whose initial state is not available.  In that case,
-            # migrate the existing template like a stored object.
-            latest_version = definition.version if schema is None else schema.version
-            is_latest_version = new_version == latest_version
-            if not is_latest_version:
-                self._migrate_template(schema, upgrade)
-            group.version = new_version
-            group.needs_migrate = group.needs_migrate or definition.migrates
-            self._record_upgrade(schema, upgrade)
-            if not is_latest_version:
-                group.initial = dump_as_template(self._state, self._machine._schema_versions)
-                if schema is not None:
-                    self._steps.base = group.initial
-                    self._steps.set_latest(schema, self._state.interface)
-            elif schema is None:
-                group.initial = self._machine._template_of_own_code()
-            else:
-                self._start_objects_with(schema)
+        self._try_migration(schema, upgrade)
+        # New objects are copied from a template, which must now have the new version.  A replica that replays its
+        # log may pass through versions older than its code, whose initial state is not available.  In that case,
+        # migrate the existing template like a stored object.
+        latest_version = definition.version if schema is None else schema.version
+        is_latest_version = new_version == latest_version
+        if not is_latest_version:
+            self._migrate_template(schema, upgrade)
+        group.version = new_version
+        group.needs_migrate = group.needs_migrate or definition.migrates
+        self._record_upgrade(schema, upgrade)
+        if not is_latest_version:
+            group.initial = dump_as_template(self._state, self._schema_versions)
+            if schema is not None:
+                self._steps.base = group.initial
+                self._steps.set_latest(schema, self._state.interface)
+        elif schema is None:
+            group.initial = own_template()
+        else:
+            self._start_objects_with(schema)
 
     def try_version(self, at: ApplyContext) -> None:
         """Dry-run an upgrade to this code's class version, by migrating copies of the first few objects.
@@ -93,32 +117,11 @@ class SchemaChange:
         Raises MigrationFailed, with the object's key, if the upgrade would fail.
         """
         try:
-            with self._all_or_nothing():
-                for key in self._first_objects():
-                    schema = self._state.apply_own_schema(at.time_us)
-                    self._machine._flyweight().migrate(key, schema, _upgrade_at(at))
+            for key in self._trial.objects(self._flyweight, self._table):
+                schema = self._state.apply_own_schema(at.time_us)
+                self._flyweight.migrate(key, schema, _upgrade_at(at))
         except MigrationFailed as error:
-            raise MigrationFailed(f"object {short(self._machine._key_on_trial)}: {error}") from error
-
-    @contextmanager
-    def _all_or_nothing(self) -> Iterator[None]:
-        """Wrap a class change.  If the block raises, restore the group's metadata and its list of pending changes."""
-        machine = self._machine
-        # Flush and clear the cache.  Class changes are applied when a row is loaded, so cached objects would miss one.
-        machine._cache.save_all()
-        machine._cache.clear()
-        group_before = deepcopy(self._group)
-        steps_before = self._steps.plain()
-        try:
-            yield
-        except BaseException:
-            machine._group = group_before
-            self._steps.restore(steps_before)
-            raise
-        finally:
-            here.key = None
-            machine._last_failure = None
-            machine._schema_versions.refresh()
+            raise MigrationFailed(f"object {short(self._trial.key)}: {error}") from error
 
     def _try_migration(self, schema: ClassSchema | None, upgrade: Upgrade) -> None:
         """Migrate copies of the first few objects as a trial, and raise MigrationFailed if one fails.
@@ -126,34 +129,18 @@ class SchemaChange:
         Success guarantees nothing about the other objects, each of which can still fail individually.  But an upgrade
         cannot be undone, so this is the last chance to keep a rollback possible when `migrate` is plainly broken.
         """
-        for key in self._first_objects():
-            self._machine._flyweight().migrate(key, schema, upgrade)
-
-    def _first_objects(self) -> Iterator[str]:
-        """Load the first few objects in key order, for a trial migration, and yield each key while it is loaded.
-
-        The number and total size of the objects are limited, so that one log entry does not take long.
-        """
-        machine = self._machine
-        bytes_left = sweep.BYTES_PER_ENTRY
-        for key in machine._table.keys(prefix="", after="", limit=sweep.OBJECTS_PER_ENTRY):
-            if bytes_left <= 0:
-                break
-            here.key = key
-            machine._key_on_trial = key
-            bytes_left -= machine._load_checked(key, machine._table.get(key), time_us=0).size
-            yield key
-        machine._key_on_trial = None
+        for key in self._trial.objects(self._flyweight, self._table):
+            self._flyweight.migrate(key, schema, upgrade)
 
     def _migrate_template(self, schema: ClassSchema | None, upgrade: Upgrade) -> None:
         """Load the initial state from which new objects are copied (the template), and migrate it to the new version.
 
-        The result stays in the state machine as the currently loaded object.
+        The result stays in the flyweight as the currently loaded object.
         """
         here.key = NEW_OBJECT
-        self._machine._load(NEW_OBJECT, row=None, time_us=0)
+        self._flyweight.load(NEW_OBJECT, None)
         # Use time 0, because the template's timers are relative: each new object adds its creation time to them.
-        self._machine._flyweight().migrate(NEW_OBJECT, schema, upgrade._replace(time_us=0))
+        self._flyweight.migrate(NEW_OBJECT, schema, upgrade._replace(time_us=0))
 
     def _record_upgrade(self, schema: ClassSchema | None, upgrade: Upgrade) -> None:
         """Record a version upgrade as pending, until the background migration (the sweep) has converted all rows."""
@@ -189,7 +176,6 @@ class SchemaChange:
 
         It comes from the logged `schema`, not from this replica's code, so that it is the same on all replicas.
         """
-        machine = self._machine
         state = self._state
         group = self._group
         steps = self._steps
@@ -197,14 +183,14 @@ class SchemaChange:
         if schema.version == group.version:
             interface = interface_at({"fields": known_fields}, schema, keeps_ahead=False)
             body = PREFIX.pack(schema.chain) + schema.initial
-            group.initial = [machine._schema_versions.number(schema.version, interface), body]
+            group.initial = [self._schema_versions.number(schema.version, interface), body]
             steps.base = group.initial
         else:
             # The schema's version is not in effect yet.  New objects will be migrated too, so they must start from
             # the old version's initial state.
             here.key = NEW_OBJECT
-            machine._read_body(*steps.base)
+            self._flyweight.read_body(*steps.base)
             state.shaper.apply_schema(schema, time_us=0)
             interface = state.interface | {"fields": known_fields | state.interface["fields"]}
-            group.initial = dump_as_template(state, machine._schema_versions)
+            group.initial = dump_as_template(state, self._schema_versions)
         steps.set_latest(schema, interface)
