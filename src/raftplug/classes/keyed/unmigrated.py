@@ -7,27 +7,28 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from raftplug._machine.apply_context import ApplyContext
-from raftplug.classes import calls
 from raftplug.classes.corrections.execution import correct
 from raftplug.classes.corrections.preview import preview
+from raftplug.classes.keyed.cache import Cache
 from raftplug.classes.keyed.execution import LARGEST_OBJECT, PREFIX
-from raftplug.classes.store.store import Row
+from raftplug.classes.keyed.flyweight import Flyweight
+from raftplug.classes.store.store import Row, Table
 from raftplug.classes.tracking.current import here
 from raftplug.errors import InvalidArgument, QuotaExceeded, TooLarge
-
-if TYPE_CHECKING:
-    from raftplug.classes.keyed.machine import KeyedMachine
 
 
 class Unmigrated:
     """Previews or applies a correction on the unmigrated row of one object."""
 
-    def __init__(self, machine: KeyedMachine, key: Any) -> None:
-        self._machine = machine
-        self._key = calls.checked_key(key)
+    def __init__(self, key: str, flyweight: Flyweight, cache: Cache, table: Table) -> None:
+        self._key = key
+        self._flyweight = flyweight
+        self._state = flyweight.state
+        self._cache = cache
+        self._table = table
 
     def preview(self, text: str, as_is: bool, shows_secrets: bool) -> dict[str, Any]:
         """Return what a correction would change.  Raises MigrationFailed if the object would still fail to migrate.
@@ -38,49 +39,49 @@ class Unmigrated:
             shows_secrets: whether the result reveals the values of secrets.
         """
         with self._as_stored() as row:
-            seen = preview(self._machine.state, text, as_is, shows_secrets, exists=True)
-            self._corrected(row, seen | {"reason": ""}, quota=0)
+            seen = preview(self._state, text, as_is, shows_secrets, exists=True)
+            self._corrected(row, seen | {"reason": ""}, free_bytes=None)
         return seen
 
-    def correct(self, correction: Any, at: ApplyContext) -> int:
-        """Correct and migrate the object, or raise and change nothing.  Return the entry's index."""
-        machine = self._machine
+    def correct(self, correction: Any, at: ApplyContext, used_bytes: int) -> None:
+        """Store the corrected row, still unmigrated, or raise and change nothing.
+
+        `used_bytes` is how much of the quota the group has used so far.
+        """
+        free_bytes = at.max_state_bytes - used_bytes if at.max_state_bytes else None
         with self._as_stored() as row:
-            machine.state.enter(at.index)
-            machine._table.put(self._key, *self._corrected(row, correction, at.max_state_bytes))
-        machine.rewrite_object(self._key, at)
-        machine._forget_failure(self._key)
-        at.touch("/" + self._key)
-        return at.index
+            self._state.enter(at.index)
+            self._table.put(self._key, *self._corrected(row, correction, free_bytes))
 
     @contextmanager
     def _as_stored(self) -> Iterator[Row]:
         """Load the object for the duration of the block, as stored: without the class changes that it has missed."""
-        machine = self._machine
-        machine._cache.remove(self._key)  # It may be cached if fixed code has loaded it in the meantime.
-        row = machine._table.get(self._key)
+        self._cache.remove(self._key)  # It may be cached if fixed code has loaded it in the meantime.
+        row = self._table.get(self._key)
         if row is None:
             raise InvalidArgument("the object has been deleted: nothing was changed")
         here.key = self._key
         try:
-            machine._read_body(row.tag, row.body)
+            self._flyweight.read_body(row.tag, row.body)
             yield row
         finally:
             here.key = None
-            machine.state.size = None
+            self._state.size = None
 
-    def _corrected(self, row: Row, correction: Any, quota: int) -> Row:
-        """Return the corrected row, still unmigrated.  Raise if it is too large, or cannot be migrated."""
-        machine = self._machine
-        state = machine.state
+    def _corrected(self, row: Row, correction: Any, free_bytes: int | None) -> Row:
+        """Return the corrected row, still unmigrated.  Raise if it is too large, or cannot be migrated.
+
+        `free_bytes` is what is left of the quota; None if there is no quota.
+        """
+        state = self._state
         size_before = state.measured().settle()
         state.size = None  # Turn off the usual size check at the end of a call; the size is checked below.
         state.atomically(lambda: correct(state, correction, exists=True))
         growth = state.measured().settle() - size_before
         if growth > 0 and row.size + growth > LARGEST_OBJECT:
             raise TooLarge(f"the object would exceed the limit of {LARGEST_OBJECT:,} bytes: nothing was changed")
-        if growth > 0 and quota and machine._used() + growth > quota:
+        if growth > 0 and free_bytes is not None and growth > free_bytes:
             raise QuotaExceeded("the objects would exceed their quota: delete some, or raise max_state_bytes")
         corrected = row._replace(body=PREFIX.pack(state.chain) + state.dump())
-        machine._load_checked(self._key, corrected, 0)
+        self._flyweight.load_checked(self._key, corrected)
         return corrected
