@@ -2,7 +2,7 @@
 
 import enum
 import time
-from datetime import date, datetime, timedelta
+from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from uuid import UUID
 
@@ -11,12 +11,20 @@ import pytest
 import raftplug
 from raftplug import Call, logged, testing
 from raftplug.classes import calls
-from raftplug.errors import InvalidArgument, QueryFailed, TransitionFailed, UnsafeCode
+from raftplug.classes.calling.searches import searching
+from raftplug.errors import InvalidArgument, QueryFailed, TransitionFailed, Unavailable, UnsafeCode
 from support.accounts import Account, all_pages
 
 
 class Plan(enum.Enum):
     PRO = "pro"
+
+
+@raftplug.indexed("plan")
+class Subscription(Account):
+    @property
+    def plan(self):
+        return Plan.PRO
 
 
 def accounts_with(**values):
@@ -97,7 +105,7 @@ def test_range_over_mixed_types_raises_but_equality_works(bound):
     [
         ("value", float("nan"), "NaN"),
         ("value", {"a": 1}, "dict cannot be indexed"),
-        ("value", "x" * 2_000, "limit is 2,000"),
+        ("value", "x" * 2_001, "2,001 bytes, and the limit is 2,000"),
         ("value", [0] * 10_001, "limit is 10,000"),
         ("double", "poison", "LookupError: no double"),
     ],
@@ -136,7 +144,7 @@ def test_search_fails_if_the_property_uses_the_time_or_chance(name):
         ({"index": 1}, "the name of an index"),
         ({"equals": None}, "None is not indexed"),
         ({"below": float("nan")}, "NaN"),
-        ({"equals": [1]}, "list cannot be indexed"),
+        ({"equals": [1]}, "one element at a time"),
         ({"prefix": 1}, "a prefix is"),
         ({"above": 1, "below": "a"}, "cannot be compared with the other bound"),
         ({"limit": 0}, "limit"),
@@ -167,6 +175,8 @@ def test_indexed_refuses_what_cannot_be_an_index():
     for name in (Mistaken, "_private", "a b"):
         with pytest.raises(InvalidArgument, match="expected public names"):
             raftplug.indexed(name)
+    with pytest.raises(InvalidArgument, match="at least one name"):
+        raftplug.indexed()
     with pytest.raises(InvalidArgument, match="subclass of raftplug"):
         raftplug.indexed("a")(dict)
     with pytest.raises(InvalidArgument, match="make it a property"):
@@ -183,6 +193,7 @@ def test_indexed_refuses_what_cannot_be_an_index():
     ("value", "text"),
     [
         ("007", "007"),
+        ("x" * 2_000, "x" * 2_000),
         (7, "7"),
         (0.1, "0.1"),
         (Decimal("0.1"), "0.10"),
@@ -194,6 +205,7 @@ def test_indexed_refuses_what_cannot_be_an_index():
         (UUID(int=1), str(UUID(int=1))),
         ([None, 7], "7"),
     ],
+    ids=lambda each: str(each)[:20],
 )
 def test_text_from_a_command_line_is_read_as_the_type_that_the_index_holds(value, text):
     search = {calls.FIND: {"index": "value", "equals": text, "as_text": True}}
@@ -208,3 +220,48 @@ def test_text_that_has_no_single_meaning_in_an_index_is_refused(values, message)
     assert machine.query({calls.FIND: {"index": "value", "as_text": True}}) == [["a", "b"], None]
     with pytest.raises(InvalidArgument, match=message):
         machine.query({calls.FIND: {"index": "value", "equals": "x", "as_text": True}})
+
+
+def found_by_text(objects, index="value", **conditions):
+    return machine_of(objects).query({calls.FIND: {"index": index, "as_text": True, **conditions}})[0]
+
+
+def test_text_finds_a_float_among_decimals_and_a_decimal_among_floats():
+    accounts = accounts_with(a=0, b=0.07, c=Decimal("0.1"), d=2**53, e=2**53 + 1, f=1e30)
+    texts = ("0.07", "0.1", str(2**53 + 1), "0.2")
+    assert [found_by_text(accounts, equals=text) for text in texts] == [["b"], ["c"], ["e"], []]
+    accounts["f"].set(2**60)
+    assert found_by_text(accounts, at_most="0.07") == ["a", "b"]
+    accounts["f"].set(0.1)
+    with pytest.raises(InvalidArgument, match="both as a float and as a Decimal"):
+        found_by_text(accounts, equals="0.1")
+
+
+def test_text_must_be_the_name_or_the_value_of_an_indexed_enums_member():
+    objects = testing.objects(Subscription)
+    objects["a"].set(1)
+    assert [found_by_text(objects, "plan", equals=text) for text in ("PRO", "pro")] == [["a"], ["a"]]
+    assert found_by_text(objects, "plan", above="p") == ["a"]
+    with pytest.raises(InvalidArgument, match="'Pro' is no member of Plan"):
+        found_by_text(objects, "plan", equals="Pro")
+
+
+def test_time_without_a_zone_is_refused_as_a_bound_or_as_text_if_the_index_has_zones():
+    accounts = accounts_with(a=datetime(2030, 1, 2, tzinfo=UTC))
+    message = "cannot be compared with a datetime without a time zone: it is a datetime with a time zone"
+    with pytest.raises(InvalidArgument, match=message):
+        accounts.find("value", below=datetime(2030, 1, 2))
+    with pytest.raises(InvalidArgument, match=message):
+        found_by_text(accounts, equals="2030-01-02T00:00")
+    assert found_by_text(accounts, equals="2030-01-02T00:00Z") == ["a"]
+
+
+def test_search_waits_for_nodes_of_an_earlier_release_and_then_names_the_cause():
+    def refuse(*_):
+        raise QueryFailed("ValueError", "this group has one Account per key: use raftplug.objects, or send ...")
+
+    seconds = iter([1, 1, 0, 0])
+    steps = searching({}, refuse, lambda *_: iter(["pause"]), lambda: next(seconds))
+    assert next(steps) == "pause"
+    with pytest.raises(Unavailable, match=r"searches work once every member runs raftplug 0\.10"):
+        next(steps)

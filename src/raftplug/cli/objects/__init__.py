@@ -18,7 +18,8 @@ class _Commands(click.Group):
         except click.NoSuchOption as error:
             if error.possibilities or ctx.invoked_subcommand == "export":  # A misspelt option, or no key is expected.
                 raise
-            advice = "if a key begins with a dash, give the options first, then --, then the key"
+            word = "value" if ctx.invoked_subcommand == "find" else "key"
+            advice = f"if a {word} begins with a dash, give the options first, then --, then the {word}"
             raise click.UsageError(f"{error.format_message().rstrip('.')}; {advice}", error.ctx) from None
 
 

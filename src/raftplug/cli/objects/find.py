@@ -40,7 +40,8 @@ def command(
     missed or repeated.
 
     A value is read as the type that the index holds: a string, a number, true or false, a UUID, a date or a time in
-    ISO 8601 format, a duration in seconds, or bytes in hexadecimal. For an Enum, give the member's value.
+    ISO 8601 format, a duration in seconds, or bytes in hexadecimal. For an Enum, give a member's value or name.
+    To match the beginning of a string, use --starts-with; --prefix selects the cluster.
 
     \b
     Examples:
