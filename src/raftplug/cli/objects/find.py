@@ -8,10 +8,11 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 import click
+from click.core import ParameterSource
 
 from raftplug.cli import options, output
 from raftplug.cli.objects.keys import print_keys
-from raftplug.errors import InvalidArgument
+from raftplug.errors import ClusterError, InvalidArgument
 
 if TYPE_CHECKING:
     from raftplug.client.client import Client
@@ -52,7 +53,13 @@ def command(
 
     search = {name: value for name, value in (given | {"prefix": starts_with}).items() if value is not None}
     with target.connect() as client:
-        if not is_keyed(client, timeout):
+        try:
+            has_keys = is_keyed(client, timeout)
+        except ClusterError as error:
+            if click.get_current_context().get_parameter_source("prefix") is ParameterSource.COMMANDLINE:
+                error.add_note("to match the beginning of a string, use --starts-with instead of --prefix")
+            raise
+        if not has_keys:
             raise InvalidArgument("the group has a single instance, and only keyed objects have indexes")
         ask = _asker(client, timeout, search | {"as_text": True})
         if not search["count"]:
