@@ -14,9 +14,9 @@ from raftplug import codec
 from raftplug._machine.failures import describe, portable, stops_call
 from raftplug._machine.state_machine import Wait
 from raftplug._util.foreign import text_of, type_name
-from raftplug.classes import local
+from raftplug.classes import calls, local
 from raftplug.classes.base import Replicated
-from raftplug.classes.calling import keyed_proxies
+from raftplug.classes.calling import keyed_proxies, workers
 from raftplug.classes.keyed.machine import keyed
 from raftplug.errors import QueryFailed, TransitionFailed
 
@@ -32,7 +32,11 @@ class LocalClient:
         self.machine = factory(Path(directory), {})
 
     def propose_async(self, transition: Any, **_: Any) -> Future[Any]:
-        return _done(TransitionFailed, lambda plain: local.apply(self.machine, plain), transition)
+        future = _done(TransitionFailed, lambda plain: local.apply(self.machine, plain), transition)
+        match transition:
+            case {calls.DEFER: [_, _, workers.AT_ONCE_S]}:  # A lease cannot be shorter, and no time passes by itself.
+                local.advance(self.machine, 1)
+        return future
 
     def read_async(self, query: Any, **_: Any) -> Future[Any]:
         return _done(QueryFailed, self.machine.query, query)

@@ -49,6 +49,8 @@ def command(
     discarded, or retried and acknowledged. KEY restricts the list, and `--retry all` or `--discard all`, to the
     messages that one object has emitted. The table shortens long cells; --json does not.
 
+    BLOCKS tells whether later messages wait in the message's lane.
+
     A retried message starts again with attempt 1. --discard asks for confirmation.
 
     \b
@@ -67,9 +69,9 @@ def command(
             check_key(client, name, timeout)
         kept = (row for row in _kept(client, timeout) if name in (None, row["key"]))
         if retry is not None:
-            _report("retried", _resolve(client, timeout, calls.RETRY_MESSAGES, _ids(kept, retry)), as_json)
+            _report("retried", _resolve(client, timeout, calls.RETRY_MESSAGES, _ids(kept, retry, name)), as_json)
         elif discard is not None:
-            ids = _ids(kept, discard)
+            ids = _ids(kept, discard, name)
             if ids:
                 confirm(f"Discard {_counted(len(ids))}?", yes)
             _report("discarded", _resolve(client, timeout, calls.ACKNOWLEDGE_MANY, ids), as_json)
@@ -85,10 +87,10 @@ def _kept(client: Client, timeout: float) -> Iterator[dict[str, Any]]:
     id = ""
     try:
         while page := client.read({FAILED_MESSAGES: [id, MOST_KEYS]}, timeout):
-            for id, attempts, key, wall_us, body, error in page:
+            for id, attempts, key, wall_us, body, blocks_lane, error in page:
                 emitted = datetime.fromtimestamp(wall_us / 1e6, UTC).isoformat()
                 head = {"key": key or None, "id": id, "emitted": emitted}
-                yield head | {"attempts": attempts, "body": body, "error": error}
+                yield head | {"attempts": attempts, "blocks_lane": blocks_lane, "body": body, "error": error}
     except QueryFailed as refusal:
         if refusal.kind != "ValueError":  # That is how earlier releases refuse an unknown query.
             raise
@@ -102,10 +104,11 @@ def _body(encoded: bytes, shows_secrets: bool) -> Any:
     return plain_to_json(codec.decode(encoded), shows_secrets)
 
 
-def _ids(kept: Iterator[dict[str, Any]], selection: str) -> list[str]:
+def _ids(kept: Iterator[dict[str, Any]], selection: str, key: str | None) -> list[str]:
     ids = [row["id"] for row in kept if selection in (_ALL, row["id"])]
     if not ids and selection != _ALL:
-        raise RaftplugError(f"no message is kept under the id {short(selection)}: list them again")
+        owner = "" if key is None else f" for the object {short(key)}"
+        raise RaftplugError(f"no message is kept{owner} under the id {short(selection)}: list them again")
     return ids
 
 
@@ -135,11 +138,12 @@ def _print(rows: list[dict[str, Any]], has_more: bool, has_keys: bool, as_json: 
     if not rows:
         output.note("no kept messages")
         return
-    header = ["KEY", "ID", "EMITTED", "ATTEMPTS", "BODY", "ERROR"]
+    header = ["KEY", "ID", "EMITTED", "ATTEMPTS", "BLOCKS", "BODY", "ERROR"]
     cells = []
     for row in rows:
         body = output.readable_json(row["body"])
-        cells.append([row["key"], row["id"], in_seconds(row["emitted"]), row["attempts"], body, row["error"]])
+        blocks = "yes" if row["blocks_lane"] else "no"
+        cells.append([row["key"], row["id"], in_seconds(row["emitted"]), row["attempts"], blocks, body, row["error"]])
     first = 0 if has_keys else 1
     output.emit_table(header[first:], [list(map(shortened, row[first:])) for row in cells])
     if has_more:
