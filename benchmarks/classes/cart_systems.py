@@ -22,8 +22,8 @@ from common.hosting import pids_of, three_nodes
 
 import raftplug
 from classes.cart import Cart
-from raftplug._util.launcher import Launcher, Stop
 from raftplug.bench.record import machine
+from raftplug.runtime.launcher import Launcher, Stop
 
 PATIENCE_S = 120
 ITEMS = [f"article-{number:04}" for number in range(8)]

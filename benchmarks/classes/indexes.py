@@ -29,7 +29,7 @@ from typing import Any
 import click
 
 import raftplug
-from raftplug.client.restore import restore
+from raftplug.offline.restore import restore
 from raftplug.testing import NodeProcesses
 from raftplug.transport.embedded_server import EmbeddedServer
 

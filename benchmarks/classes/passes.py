@@ -23,11 +23,11 @@ import click
 
 import raftplug
 from raftplug import core
-from raftplug._machine.adapters import attached
-from raftplug._machine.apply_context import ApplyContext, Tick
 from raftplug.client.backup import Writer
-from raftplug.rehearsal.replica import groups_in
-from raftplug.rehearsal.steps import rehearse
+from raftplug.machine.adapters import attached
+from raftplug.machine.apply_context import ApplyContext, Tick
+from raftplug.offline.rehearsal.replica import groups_in
+from raftplug.offline.rehearsal.steps import rehearse
 from raftplug.storage import snapshot_format
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))

@@ -38,7 +38,7 @@ from typing import Any
 
 import click
 
-from raftplug._util.launcher import Launcher, Stop
+from raftplug.runtime.launcher import Launcher, Stop
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from common.figures import write

@@ -40,15 +40,15 @@ from typing import Any
 import click
 
 from raftplug import Replicated, codec, core, replicated
-from raftplug._base.constants import LEADER, LINEARIZABLE
-from raftplug._base.ids import NO_CLUSTER, names_digest
-from raftplug._base.settings import Settings
-from raftplug._util.threads import run_here
+from raftplug.base.constants import LEADER, LINEARIZABLE
+from raftplug.base.ids import NO_CLUSTER, names_digest
+from raftplug.base.settings import Settings
 from raftplug.bench.member import Counter, transition_of
 from raftplug.client.assembly import make_loop
 from raftplug.core import Future
 from raftplug.node.loop import Executors, NodeLoop
 from raftplug.plugins import default
+from raftplug.runtime.threads import run_here
 from raftplug.storage import disk
 from raftplug.storage.disk import DirectoryStorage
 from raftplug.transport.embedded_server import EmbeddedServer
@@ -132,7 +132,7 @@ class Trio:
         settings, digest = Settings(strict_outcomes=strict_outcomes), names_digest("bench", IDS)
         clusters = default()
         self.nodes: list[NodeLoop] = []
-        machine = import_module("raftplug_kv.machine").Machine if kv else Account if replicated else Machine
+        machine = import_module("raftplug_kv.machine.machine").Machine if kv else Account if replicated else Machine
         for id in IDS:
             storage = DirectoryStorage(directory / id, id, cluster=digest, bootstrap=True)
             storage.create("bench", codec.encode(core.Configuration(IDS).plain()))

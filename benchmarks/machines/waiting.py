@@ -28,8 +28,8 @@ import click
 
 import raftplug
 from raftplug import ApplyContext, Client, Node, StateMachine, Wait
-from raftplug._machine.apply_context import Tick
 from raftplug.leases import Leases
+from raftplug.machine.apply_context import Tick
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from common.figures import spread, write

@@ -70,8 +70,8 @@ include "transport/redis/gil_queue.pxi"
 include "transport/redis/channel.pxi"
 
 # The records of the on-disk journal.
-include "storage/commit_record.pxi"
-include "storage/tail.pxi"
+include "storage/journal/commit_record.pxi"
+include "storage/journal/tail.pxi"
 
 # -------------------------------------------------- shared with the Python core
 

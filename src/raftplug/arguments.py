@@ -16,9 +16,9 @@ import operator
 from collections.abc import Mapping
 from typing import Any, Final
 
-from raftplug._base.constants import LEASE, LINEARIZABLE, STALE, Consistency
-from raftplug._util.foreign import is_interrupt, short
+from raftplug.base.constants import LEASE, LINEARIZABLE, STALE, Consistency
 from raftplug.errors import InvalidArgument
+from raftplug.inspection.foreign import is_interrupt, short
 
 __all__ = ["seconds", "whole"]
 

@@ -12,8 +12,8 @@ from typing import Any, Final, Protocol
 
 import msgpack
 
-from raftplug._util.foreign import described, is_interrupt, short, text_of, type_name
 from raftplug.errors import InvalidTransition, MalformedMessage
+from raftplug.inspection.foreign import described, is_interrupt, short, text_of, type_name
 
 __all__ = ["decode", "encode"]
 

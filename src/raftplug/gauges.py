@@ -9,8 +9,8 @@ from itertools import islice
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
-from raftplug._util.foreign import described, short_or_type
 from raftplug.errors import InvalidArgument
+from raftplug.inspection.foreign import described, short_or_type
 
 __all__ = ["Gauge", "read_gauges"]
 

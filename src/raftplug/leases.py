@@ -20,10 +20,10 @@ import heapq
 from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
-from raftplug._machine.apply_context import ApplyContext
-from raftplug._util.foreign import short
 from raftplug.arguments import LONGEST_S, finite
 from raftplug.errors import InvalidArgument
+from raftplug.inspection.foreign import short
+from raftplug.machine.apply_context import ApplyContext
 
 __all__ = ["LeaseExists", "Leases", "UnknownLease"]
 

@@ -14,7 +14,7 @@ from pathlib import Path
 from random import Random
 from typing import Final
 
-from raftplug._util.disks import free_bytes
+from raftplug.runtime.disks import free_bytes
 
 __all__ = ["NO_SPACE", "ROOM_BYTES", "free_bytes", "has_room", "sqlite_lacks_space"]
 

@@ -16,7 +16,7 @@ from click.testing import CliRunner
 
 import raftplug
 from raftplug import arguments, core
-from raftplug._base.constants import NEVER
+from raftplug.base.constants import NEVER
 from raftplug.cli import main
 from raftplug.errors import InvalidArgument
 from raftplug.node import node as node_module

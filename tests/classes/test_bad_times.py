@@ -14,8 +14,8 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 import pytest
 
 import raftplug
-from raftplug._machine.adapters import MigrationFailed
 from raftplug.errors import InvalidTransition, LocalFailure, TransitionFailed
+from raftplug.machine.adapters import MigrationFailed
 from raftplug.replica.apply import results
 from raftplug.testing import VirtualCluster
 from support.carts import Driven

@@ -14,10 +14,10 @@ from opentelemetry.sdk.trace import TracerProvider
 
 import raftplug
 from raftplug import Replicated, replicated
-from raftplug._machine.fingerprint import code_of
 from raftplug.classes import bare
 from raftplug.classes.definition import definition_of
 from raftplug.errors import InvalidArgument, UnsafeCode
+from raftplug.machine.fingerprint import code_of
 
 
 def with_wraps(function):

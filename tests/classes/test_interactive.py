@@ -8,7 +8,7 @@ import pytest
 
 import raftplug
 from raftplug import errors
-from raftplug._machine.fingerprint import code_of
+from raftplug.machine.fingerprint import code_of
 from raftplug.testing import VirtualCluster
 
 SOURCE = """
@@ -47,7 +47,7 @@ def timed(self, step):
 def module(tmp_path, monkeypatch):
     (tmp_path / "notebook_counter.py").write_text(SOURCE)
     monkeypatch.syspath_prepend(tmp_path)
-    monkeypatch.setattr("raftplug._util.reloads._watched", {})
+    monkeypatch.setattr("raftplug.typed.reloads._watched", {})
     yield importlib.import_module("notebook_counter")
     del sys.modules["notebook_counter"]
 

@@ -14,8 +14,8 @@ from starlette.exceptions import HTTPException
 
 import raftplug
 from raftplug import errors
-from raftplug._base import constants
-from raftplug._machine import failures
+from raftplug.base import constants
+from raftplug.machine import failures
 from raftplug.testing import ThreeNodes, VirtualCluster
 from raftplug.testing.kits.machine import checks
 from support.plain_classes import Color, Item

@@ -19,9 +19,9 @@ import pytest
 import raftplug
 import raftplug.testing
 from raftplug import errors, logged
-from raftplug._util.foreign import message_of
 from raftplug.classes import calls
 from raftplug.classes.refusals import ACCEPT
+from raftplug.inspection.foreign import message_of
 from raftplug.testing import VirtualCluster
 from support.carts import Driven
 from support.deployment import Deployment

@@ -7,7 +7,7 @@ import pytest
 import raftplug
 from raftplug import codec, logged
 from raftplug.classes.remnants import Part, Remnant, Remnants, seconds_until
-from raftplug.cli.snapshot import _show_erasure
+from raftplug.cli.commands.snapshot import _show_erasure
 from raftplug.client.erasure import Report
 from support.carts import Driven
 

@@ -14,9 +14,9 @@ import pytest
 
 import raftplug
 from raftplug import Snapshot, Wait, errors, replicated
-from raftplug._machine.adapters import attached
-from raftplug._machine.apply_context import Tick
 from raftplug.classes import calls, execution
+from raftplug.machine.adapters import attached
+from raftplug.machine.apply_context import Tick
 from raftplug.testing import with_key
 from support.carts import Driven
 from support.cores import running

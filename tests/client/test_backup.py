@@ -18,14 +18,14 @@ from unittest.mock import Mock
 import pytest
 
 from raftplug import Client, Node, core, errors
-from raftplug._base.ids import names_digest
-from raftplug._base.settings import Settings
-from raftplug.cli.copying import _await_leader
+from raftplug.base.ids import names_digest
+from raftplug.base.settings import Settings
+from raftplug.cli.commands.backup.copying import _await_leader
 from raftplug.client.backup import Archive, Backup, Writer
 from raftplug.client.backup import verified as groups_in
 from raftplug.client.groups import served_groups
-from raftplug.client.restore import restore
 from raftplug.errors import Unavailable
+from raftplug.offline.restore import restore
 from raftplug.storage.disk import DirectoryStorage
 from raftplug.storage.records import MemoryStorage
 from raftplug.storage.snapshot_format import Reader

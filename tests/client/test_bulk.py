@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 import raftplug
 from raftplug import Client, Node, StateMachine, codec
-from raftplug._base.settings import Settings
+from raftplug.base.settings import Settings
 from raftplug.client.loop import ClientLoop
 from raftplug.core import Future
 from raftplug.core.bulk import Request, gather, proposals

@@ -11,7 +11,7 @@ import pytest
 import redis
 
 from raftplug import Client, Node, Settings, codec
-from raftplug._base.constants import NEVER
+from raftplug.base.constants import NEVER
 from raftplug.client import environment
 from raftplug.core import Future
 from raftplug.errors import InvalidArgument, Unavailable

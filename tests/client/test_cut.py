@@ -13,11 +13,11 @@ import random
 import pytest
 
 from raftplug import Client, Settings
-from raftplug.cli import copying
+from raftplug.cli.commands.backup import copying
 from raftplug.client import cut
 from raftplug.client.backup import missing_cut, verified
-from raftplug.client.restore import restore
 from raftplug.errors import RaftplugError
+from raftplug.offline.restore import restore
 from raftplug.replica.snapshots import cuts
 from raftplug.wire.cut import LEASE_MS, Step
 from support.deployment import IDS, Deployment, Ledger

@@ -11,10 +11,10 @@ from typing import Any
 
 import pytest
 
-from raftplug._util import threads
 from raftplug.core import Future
 from raftplug.errors import InvalidArgument, QueryFailed
 from raftplug.facade import Steps, coroutine, sync
+from raftplug.runtime import threads
 
 
 class Compacted(Exception):

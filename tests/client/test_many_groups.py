@@ -8,7 +8,7 @@ import json
 import pytest
 
 from raftplug import Settings
-from raftplug._base.ids import group_number
+from raftplug.base.ids import group_number
 from raftplug.client.backup import verified
 from raftplug.node.registry import group_list, initial_members
 from support.deployment import Deployment, Ledger
@@ -184,7 +184,7 @@ def test_node_that_has_left_a_group_still_reports_frames_refused_for_other_reaso
 
 @pytest.mark.slow
 def test_status_all_groups_shows_the_other_groups_while_the_first_is_down(six, monkeypatch):
-    monkeypatch.setattr("raftplug.cli.status_search.time", six.clock)
+    monkeypatch.setattr("raftplug.cli.commands.status.search.time", six.clock)
     for id in A:
         six.kill(id)
     done = run(six, "status --all-groups --json")

@@ -1,7 +1,7 @@
 """Tests for the latency of a new client's first write."""
 
 from raftplug import codec
-from raftplug._base.constants import NEVER
+from raftplug.base.constants import NEVER
 from raftplug.core import Future
 from raftplug.node.trust import incarnations
 from support.world import World

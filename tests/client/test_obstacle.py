@@ -5,8 +5,8 @@ The client derives it from the nodes' problems, so it also works for nodes that 
 
 import pytest
 
-from raftplug.client.status import merge_status
-from raftplug.client.status_groups import unavailable
+from raftplug.client.status.groups import unavailable
+from raftplug.client.status.merge import merge_status
 from raftplug.problems import Problem, columns
 from raftplug.wire.overview import GroupRow
 

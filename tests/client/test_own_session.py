@@ -4,9 +4,9 @@ import pytest
 
 import raftplug
 from raftplug import Client, Node
-from raftplug._base.settings import Settings
-from raftplug.client.restore import restore
+from raftplug.base.settings import Settings
 from raftplug.errors import OutcomeUnknown
+from raftplug.offline.restore import restore
 from support.waiting import wait_until
 from support.world import IDS, World
 

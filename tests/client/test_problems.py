@@ -5,8 +5,8 @@ import copy
 import pytest
 
 from raftplug import Client, Node, codec
-from raftplug.cli.status import _show_details
-from raftplug.client.status import merge_status
+from raftplug.cli.commands.status import _show_details
+from raftplug.client.status.merge import merge_status
 from raftplug.problems import CODES, Problem, columns, fitted
 from raftplug.transport.memory import MemoryCluster
 from support.stored_sum import StoredSum

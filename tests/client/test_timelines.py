@@ -12,9 +12,9 @@ from raftplug_queue import Jobs
 
 import raftplug
 from raftplug import Client, Replicated, Settings
-from raftplug.client.restore import restore
 from raftplug.errors import RaftplugError
-from raftplug.node.start.recovery import recover
+from raftplug.offline.recovery import recover
+from raftplug.offline.restore import restore
 from raftplug.transport.memory import MemoryCluster
 from support.deployment import IDS, Deployment
 

@@ -5,7 +5,7 @@ import copy
 import pytest
 
 from raftplug import Future, Settings
-from raftplug._base.constants import MALFORMED, MOVED, OK, UNKNOWN
+from raftplug.base.constants import MALFORMED, MOVED, OK, UNKNOWN
 from raftplug.core.bulk import gather
 from raftplug.errors import (
     InvalidArgument,

@@ -21,8 +21,8 @@ from hypothesis import strategies as st
 import raftplug
 from raftplug import codec
 from raftplug import core as cores
-from raftplug._base import constants
-from raftplug._base.constants import LIMIT, EntryKind, ItemKind, MessageKind, ProgressState, ReplyCode, Role
+from raftplug.base import constants
+from raftplug.base.constants import LIMIT, EntryKind, ItemKind, MessageKind, ProgressState, ReplyCode, Role
 from raftplug.core import manifest, raft
 from raftplug.core.log import Log
 from raftplug.errors import InvalidArgument

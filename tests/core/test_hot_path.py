@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from raftplug._base.constants import CONFIGURATION, FAILED, NEVER, OK, SESSION_OPEN, TRANSITION
+from raftplug.base.constants import CONFIGURATION, FAILED, NEVER, OK, SESSION_OPEN, TRANSITION
 from raftplug.errors import InvalidArgument
 
 

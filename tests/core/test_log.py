@@ -13,7 +13,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from raftplug._base.constants import APPEND, ENTRY_HEADER_BYTES, LAST_MESSAGE_KIND, LIMIT, PROBE
+from raftplug.base.constants import APPEND, ENTRY_HEADER_BYTES, LAST_MESSAGE_KIND, LIMIT, PROBE
 from raftplug.errors import InvariantViolated, MalformedBlock, MalformedMessage
 
 # Sharing the fixture between examples is safe, since a core has no state.

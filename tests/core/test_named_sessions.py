@@ -8,9 +8,9 @@ from click.testing import CliRunner
 
 import raftplug
 from raftplug import codec
-from raftplug._base.constants import ALREADY, EVICTED, NAMED_SESSION_TIMEOUT_US, OK, SESSION_EXPIRED
-from raftplug._base.operations import RemoveSessions
-from raftplug._base.protocol import KEEPS_NAMED_SESSIONS, Protocol
+from raftplug.base.constants import ALREADY, EVICTED, NAMED_SESSION_TIMEOUT_US, OK, SESSION_EXPIRED
+from raftplug.base.operations import RemoveSessions
+from raftplug.base.protocol import KEEPS_NAMED_SESSIONS, Protocol
 from raftplug.cli import main
 from raftplug.core.session_removal import Removal
 from raftplug.core.trimmed import Eviction, Trim

@@ -13,7 +13,7 @@ import pytest
 
 from raftplug import codec
 from raftplug import core as chosen_core
-from raftplug._base.constants import (
+from raftplug.base.constants import (
     APPEND,
     APPEND_RESPONSE,
     CANDIDATE,

@@ -10,8 +10,8 @@ import msgpack
 import pytest
 
 from raftplug import codec
-from raftplug._base.constants import OK, REFUSED_OVERLOADED, SESSION_EXPIRED, SESSION_OPEN, SESSION_TIMEOUT_US, UNKNOWN
-from raftplug._base.settings import Settings
+from raftplug.base.constants import OK, REFUSED_OVERLOADED, SESSION_EXPIRED, SESSION_OPEN, SESSION_TIMEOUT_US, UNKNOWN
+from raftplug.base.settings import Settings
 from raftplug.core import Sessions, decode_bounds, decode_open, encode_open
 from raftplug.errors import InvalidArgument, MalformedMessage
 from support.machines import Adder, Batcher, Entry, applier, apply_all, once, plainly

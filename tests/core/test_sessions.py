@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule, run_state_machine_as_test
 
 from raftplug import codec
-from raftplug._base.constants import (
+from raftplug.base.constants import (
     ALREADY,
     FAILED,
     MAX_RESULT_BYTES,

@@ -4,7 +4,7 @@ import sys
 
 import pytest
 
-from raftplug._base.constants import OK
+from raftplug.base.constants import OK
 from raftplug.core.trimmed import Trim
 
 BOUNDS = (2, 40_000)  # Maximum sessions of each kind, and total bytes.  One session may use a quarter of the bytes.

@@ -6,7 +6,7 @@ import pytest
 
 import raftplug
 from raftplug import codec
-from raftplug._base.constants import ALREADY, LIMIT, OK, REFUSED_OVERLOADED, UNKNOWN
+from raftplug.base.constants import ALREADY, LIMIT, OK, REFUSED_OVERLOADED, UNKNOWN
 from raftplug.core.trimmed import Trim
 from raftplug.errors import MalformedMessage, OutcomeUnknown
 from raftplug.testing import VirtualCluster

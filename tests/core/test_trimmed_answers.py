@@ -1,6 +1,6 @@
 """Tests for a trimmed session's responses to retries, before and after a snapshot restore."""
 
-from raftplug._base.constants import ALREADY, OK, UNKNOWN
+from raftplug.base.constants import ALREADY, OK, UNKNOWN
 from raftplug.core.trimmed import Trim
 
 

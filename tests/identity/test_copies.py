@@ -11,11 +11,11 @@ import shutil
 import pytest
 
 from raftplug import Node
-from raftplug.client.restore import restore
 from raftplug.errors import WrongDirectory
 from raftplug.identity.verdicts import Remedy
 from raftplug.node.start.last_location import LastLocation, place_of
-from raftplug.node.start.recovery import recover
+from raftplug.offline.recovery import recover
+from raftplug.offline.restore import restore
 from raftplug.transport.embedded_server import EmbeddedServer
 from support.deployment import IDS, Deployment, Ledger
 

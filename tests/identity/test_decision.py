@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from raftplug._base.ids import names_digest
+from raftplug.base.ids import names_digest
 from raftplug.errors import InvalidArgument
 from raftplug.identity.decision import decide
 from raftplug.identity.facts import Declared, Disk, Life, Observed, Place, Stage

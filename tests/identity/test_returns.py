@@ -5,9 +5,9 @@ from unittest import mock
 
 import pytest
 
-from raftplug.client.restore import restore
 from raftplug.errors import WrongDirectory
-from raftplug.node.start.recovery import recover
+from raftplug.offline.recovery import recover
+from raftplug.offline.restore import restore
 from raftplug.transport.memory import MemoryCluster
 from support.deployment import IDS, Deployment
 

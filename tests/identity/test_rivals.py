@@ -8,9 +8,9 @@ from unittest import mock
 import pytest
 
 from raftplug import Node, Replicated
-from raftplug.client.restore import restore
 from raftplug.errors import TransportError, WrongDirectory
-from raftplug.node.start.recovery import recover
+from raftplug.offline.recovery import recover
+from raftplug.offline.restore import restore
 from raftplug.transport.embedded_server import EmbeddedServer
 from raftplug.transport.memory import MemoryCluster
 from support.deployment import IDS, Deployment, Ledger

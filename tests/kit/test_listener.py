@@ -12,7 +12,7 @@ from contextlib import ExitStack, closing, suppress
 import pytest
 
 from raftplug import Node
-from raftplug.cli import new_plugin
+from raftplug.cli.commands.plugins import new_plugin
 from raftplug.errors import InvalidArgument
 from raftplug.kit.listener import Listener, reload_all, token_of
 from raftplug.plugins import Plugins

@@ -14,9 +14,9 @@ import types
 import pytest
 
 import raftplug
-from raftplug._machine import code_walk, fingerprint, surroundings
-from raftplug._machine.adapters import driven
-from raftplug._machine.fingerprint import STABLE, code_of
+from raftplug.machine import code_walk, fingerprint, surroundings
+from raftplug.machine.adapters import driven
+from raftplug.machine.fingerprint import STABLE, code_of
 
 PYTHON = "Python {}.{}".format(*sys.version_info)
 FILES = {
@@ -203,7 +203,7 @@ def test_optimization_flags_change_the_fingerprint_only_if_asserts_or_docstrings
     bodies = "pass", "assert n", "return __debug__", "return self.__doc__"
     for at, body in enumerate(bodies):
         (tmp_path / f"m{at}.py").write_text(f"class Shop:\n 'Doc.'\n def apply_transition(self, n):\n  {body}\n")
-    program = """from raftplug._machine.fingerprint import code_of
+    program = """from raftplug.machine.fingerprint import code_of
 for at in range(4): print(code_of(__import__(f"m{at}").Shop()).id.hex())"""
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join([str(tmp_path), *sys.path])}
     found = [
@@ -231,7 +231,7 @@ def test_fingerprint_does_not_depend_on_earlier_imports_or_runtime_values(instal
 def test_fingerprint_is_the_same_in_other_processes_with_different_hash_seeds(install):
     expected = f"{code_of(install()).id} {code_of(typed(TYPED)).id}\n"
     program = f"""{TYPED}
-from raftplug._machine.fingerprint import code_of
+from raftplug.machine.fingerprint import code_of
 from fp_shop import machine
 print(code_of(machine.Shop()).id, code_of(Shop()).id)"""
     for seed in "12":

@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 from raftplug import codec
-from raftplug._machine.apply_context import ApplyContext, Tick
 from raftplug.errors import InvalidArgument
 from raftplug.leases import LeaseExists, Leases, UnknownLease
+from raftplug.machine.apply_context import ApplyContext, Tick
 
 SECOND = 1_000_000
 

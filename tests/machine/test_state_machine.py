@@ -13,7 +13,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftplug import codec
-from raftplug._machine.state_machine import (
+from raftplug.errors import InvalidArgument, InvalidTransition, MalformedMessage
+from raftplug.machine.state_machine import (
     Abilities,
     Snapshot,
     StateMachine,
@@ -21,7 +22,6 @@ from raftplug._machine.state_machine import (
     TransitionState,
     abilities,
 )
-from raftplug.errors import InvalidArgument, InvalidTransition, MalformedMessage
 
 keys = st.text(max_size=5) | st.integers(-(1 << 63), (1 << 64) - 1)
 data = st.recursive(

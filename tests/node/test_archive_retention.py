@@ -15,7 +15,7 @@ from raftplug import Settings
 from raftplug.cli import main
 from raftplug.client.backup import Backup
 from raftplug.errors import InvalidArgument
-from raftplug.node.start.recovery import recover
+from raftplug.offline.recovery import recover
 from raftplug.storage.archive.files import Source, read_file, write_file
 from raftplug.storage.archive.reader import ArchiveReader
 from support.deployment import Deployment

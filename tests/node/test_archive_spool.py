@@ -9,11 +9,11 @@ import pytest
 
 import raftplug
 from raftplug import Settings
-from raftplug._util.threads import here
 from raftplug.client.erasure import erase
 from raftplug.errors import NotLeader, Unavailable
 from raftplug.node.archiving import archiver, spool, writer
 from raftplug.node.start.startup_checks import ClusterNotFound
+from raftplug.runtime.threads import here
 from raftplug.storage.archive.reader import ArchiveReader
 from support.deployment import IDS, Deployment, Ledger
 

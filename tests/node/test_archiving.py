@@ -14,12 +14,12 @@ from unittest.mock import Mock
 import pytest
 
 from raftplug import Node, Settings, Snapshot, StateMachine
-from raftplug._util.threads import here
-from raftplug.client.config import Config
+from raftplug.config.config import Config
 from raftplug.errors import InvalidArgument, RaftplugError
 from raftplug.node.archiving import archiver, spool, writer
+from raftplug.runtime.threads import here
 from raftplug.storage.archive.reader import ArchiveReader
-from raftplug.storage.pairs import Pairs
+from raftplug.storage.journal.pairs import Pairs
 from raftplug.testing import VirtualCluster
 from support.deployment import IDS, Deployment
 from support.replays import back_up

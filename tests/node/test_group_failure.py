@@ -4,7 +4,7 @@ import pytest
 from click.testing import CliRunner
 
 from raftplug import Settings, cli
-from raftplug._base.constants import FOLLOWER
+from raftplug.base.constants import FOLLOWER
 from raftplug.errors import (
     InvariantViolated,
     LocalFailure,

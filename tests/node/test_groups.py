@@ -16,8 +16,8 @@ from typing import Any
 import pytest
 
 import raftplug
-from raftplug._base.constants import LEADER, QUIESCE, QUIESCE_RESPONSE
-from raftplug._base.settings import Settings
+from raftplug.base.constants import LEADER, QUIESCE, QUIESCE_RESPONSE
+from raftplug.base.settings import Settings
 from raftplug.core import Future
 from raftplug.errors import InvalidArgument, MalformedMessage, WrongDirectory
 from raftplug.node.deadlines import NEVER, TimerQueue

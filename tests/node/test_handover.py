@@ -13,19 +13,19 @@ from typing import Any
 import pytest
 
 from raftplug import codec, core
-from raftplug._base.constants import REPLY
-from raftplug._base.ids import names_digest
-from raftplug._base.settings import Settings
-from raftplug._machine.state_machine import StateMachine
-from raftplug._util.threads import run_here
+from raftplug.base.constants import REPLY
+from raftplug.base.ids import names_digest
+from raftplug.base.settings import Settings
 from raftplug.client.assembly import make_loop
 from raftplug.client.loop import ClientLoop
 from raftplug.core import Future
 from raftplug.errors import Unavailable
+from raftplug.machine.state_machine import StateMachine
 from raftplug.node import loop_thread
 from raftplug.node.assembly import Executors
 from raftplug.node.loop import NodeLoop
 from raftplug.node.loop_thread import LoopThread, UnfinishedTurn
+from raftplug.runtime.threads import run_here
 from raftplug.storage.interface import Write
 from raftplug.storage.records import RecordStorage
 from raftplug.storage.rows import MemoryRows
@@ -311,11 +311,11 @@ def test_transition_is_applied_once_in_every_interleaving_of_two_threads_handing
 ) -> None:
     caplog.set_level(logging.CRITICAL, "raftplug")
     monkeypatch.setattr(loop_thread, "UnfinishedTurn", Turn)
-    monkeypatch.setattr("raftplug._util.threads.RETRY_S", math.inf)
+    monkeypatch.setattr("raftplug.runtime.threads.RETRY_S", math.inf)
     schedule, seen = None, set[str]()
     while schedule is None or schedule.next_choices():
         schedule = Schedule(schedule.next_choices() if schedule is not None else (), seen)
-        monkeypatch.setattr("raftplug._util.threads.start", schedule.start)
+        monkeypatch.setattr("raftplug.runtime.threads.start", schedule.start)
         monkeypatch.setattr(Turn, "schedule", schedule, raising=False)
         node = Lone(schedule)
         node.run()

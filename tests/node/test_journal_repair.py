@@ -11,9 +11,10 @@ import pytest
 from click.testing import CliRunner
 
 from raftplug import Settings
-from raftplug.cli import main, members, verify
+from raftplug.cli import main
+from raftplug.cli.commands import members, verify
 from raftplug.errors import Corrupt, StateDamaged
-from raftplug.storage.files import Files
+from raftplug.storage.journal.files import Files
 from support.deployment import IDS, Deployment
 
 ITEMS = ["in the snapshot", *range(5), "in the log", *range(5)]

@@ -2,9 +2,9 @@
 
 import pytest
 
-from raftplug._base.constants import LEASE
-from raftplug._base.settings import Settings
-from raftplug._util.threads import run_here
+from raftplug.base.constants import LEASE
+from raftplug.base.settings import Settings
+from raftplug.runtime.threads import run_here
 from support.world import IDS, World
 
 

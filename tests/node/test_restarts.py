@@ -11,7 +11,7 @@ from click.testing import CliRunner
 
 from raftplug import Node, Settings
 from raftplug.cli import main
-from raftplug.node.start.recovery import recover
+from raftplug.offline.recovery import recover
 from raftplug.testing import ThreeNodes
 from support.world import Counter
 

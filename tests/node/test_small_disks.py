@@ -9,7 +9,7 @@ import pytest
 
 import raftplug
 from raftplug import Settings
-from raftplug.cli.status import headline
+from raftplug.cli.commands.status import headline
 from raftplug.client.backup import verified
 from raftplug.errors import Unavailable
 from raftplug.kit.probes import unready

@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from typing import Any
 
-from raftplug._util.threads import Worker
+from raftplug.runtime.threads import Worker
 from support.threads import PATIENCE_S, Loop, assert_
 
 

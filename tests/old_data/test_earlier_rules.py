@@ -6,7 +6,7 @@ import tarfile
 import pytest
 
 from raftplug import codec
-from raftplug._base.constants import TRANSITION
+from raftplug.base.constants import TRANSITION
 from raftplug.testing.kits.replica import TERM, Replica
 from support.upgraded_class import ARCHIVE, app, node, play
 

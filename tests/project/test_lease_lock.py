@@ -11,8 +11,8 @@ import pytest
 
 import raftplug
 from raftplug import codec
-from raftplug._machine.apply_context import ApplyContext, Tick
 from raftplug.core import Future
+from raftplug.machine.apply_context import ApplyContext, Tick
 from raftplug.testing import VirtualCluster
 from support.pages import DOCS
 from support.world import World

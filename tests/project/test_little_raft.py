@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 
 from raftplug import Cluster, Replica, Snapshot, StateMachine, TransitionAbandonedReason, TransitionState, Types
-from raftplug._base.ids import names_digest
+from raftplug.base.ids import names_digest
 from raftplug.errors import WrongDirectory
 from raftplug.replica import little_raft
 from raftplug.storage.records import MemoryStorage

@@ -16,7 +16,7 @@ import pytest
 import raftplug
 from raftplug import facade
 from raftplug import system as syncs
-from raftplug._machine import machine_factory
+from raftplug.machine import machine_factory
 from support.servers import Sum
 
 F_FULLFSYNC = 51

@@ -10,7 +10,7 @@ from typing import get_args, get_origin
 
 import pytest
 
-from raftplug.cli import new_plugin
+from raftplug.cli.commands.plugins import new_plugin
 
 PROGRAM = """
 from typing import Any, assert_type

@@ -14,7 +14,7 @@ from unittest import mock
 
 import apsw
 
-from raftplug.storage.files import Files
+from raftplug.storage.journal.files import Files
 
 BLOCK = 4096
 _PREAD = ctypes.CFUNCTYPE(

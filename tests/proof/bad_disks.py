@@ -35,9 +35,9 @@ from bad_disk_faults import BadDisk
 from bad_disk_groups import CASES, damage_all
 from bad_disk_loads import Keyed, Kv, Load, Sql, small_caches
 from raftplug import Settings
-from raftplug.cli import verify
-from raftplug.client.restore import restore
+from raftplug.cli.commands import verify
 from raftplug.errors import RaftplugError
+from raftplug.offline.restore import restore
 from support import seeded
 from support.deployment import IDS, Deployment
 

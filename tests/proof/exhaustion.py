@@ -48,7 +48,7 @@ from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 from raftplug import core as cores
-from raftplug._base.constants import (
+from raftplug.base.constants import (
     APPEND_RESPONSE,
     CANDIDATE,
     LEADER,

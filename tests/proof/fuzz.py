@@ -17,7 +17,7 @@ from collections.abc import Callable
 from typing import Any
 
 from raftplug import core as cores
-from raftplug._base.constants import LIMIT
+from raftplug.base.constants import LIMIT
 from raftplug.errors import InvariantViolated, MalformedBlock, MalformedMessage, RaftplugError
 from raftplug.wire import frames
 from raftplug.wire.cluster_key import Key

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
 
-from raftplug._base.constants import (
+from raftplug.base.constants import (
     APPEND,
     APPEND_RESPONSE,
     LEADER,

@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from raftplug._base.constants import LIMIT
+from raftplug.base.constants import LIMIT
 
 
 class Odd(Exception):

@@ -28,9 +28,9 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 
 from operator_hosts import Host, Side, Site
 from operator_lives import NOTICE_S, SETTINGS
-from raftplug.client.restore import restore
 from raftplug.errors import RaftplugError
-from raftplug.node.start.recovery import recover
+from raftplug.offline.recovery import recover
+from raftplug.offline.restore import restore
 from support import seeded
 from support.deployment import IDS, Deployment, Ledger
 

@@ -18,7 +18,7 @@ from collections import Counter
 
 from raftplug import Client, Settings
 from raftplug.errors import RaftplugError
-from raftplug.node.start.recovery import recover
+from raftplug.offline.recovery import recover
 from support.deployment import Deployment, Ledger
 
 IDS = ("n1", "n2", "n3", "n4", "n5", "n6")

@@ -27,7 +27,7 @@ from operator_links import Episodes
 from operator_lives import THEMES, Life
 from raftplug import Client
 from raftplug.errors import InvalidArgument, RaftplugError, Removed, Unavailable
-from raftplug.node.start.recovery import recover
+from raftplug.offline.recovery import recover
 from support import seeded
 from support.deployment import Deployment, Ledger, Shredder
 

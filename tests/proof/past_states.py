@@ -20,8 +20,8 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 
 from bad_disk_loads import Keyed, Kv, Load, Note, Sql
 from raftplug import Settings, keyed
-from raftplug._base.constants import SESSION_TRANSITION
-from raftplug._util.points import shown_time
+from raftplug.base.constants import SESSION_TRANSITION
+from raftplug.offline.points import shown_time
 from raftplug.storage.archive.reader import ArchiveReader
 from support import seeded
 from support.deployment import IDS, Deployment

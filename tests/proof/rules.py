@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 import raftplug.core.raft
 from mutants.mutant import Mutant
-from raftplug._base.constants import APPEND, LEADER, SNAPSHOT, TERMS_AHEAD, TRANSITION, VOTE_RESPONSE, Limits
+from raftplug.base.constants import APPEND, LEADER, SNAPSHOT, TERMS_AHEAD, TRANSITION, VOTE_RESPONSE, Limits
 from raftplug.testing._descriptions import describe_raft
 
 HEARTBEAT = 100_000

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from exhaustion import Exhaustion, Violation
-from raftplug._base.constants import SNAPSHOT
+from raftplug.base.constants import SNAPSHOT
 from raftplug.core.raft import Raft
 
 pytestmark = pytest.mark.sim

@@ -13,7 +13,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from raftplug._base.constants import (
+from raftplug.base.constants import (
     APPEND,
     APPEND_RESPONSE,
     HIGHEST,

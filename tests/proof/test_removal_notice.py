@@ -5,7 +5,7 @@ The removal notice is part of the response to the removed replica's pre-vote req
 
 import pytest
 
-from raftplug._base.constants import APPEND, CONFIGURATION, PRE_VOTE, PRE_VOTE_RESPONSE, SNAPSHOT
+from raftplug.base.constants import APPEND, CONFIGURATION, PRE_VOTE, PRE_VOTE_RESPONSE, SNAPSHOT
 from rules import ELECTION, Net
 
 OLD, VOTER, OTHER_VOTER, NEW = 1, 2, 3, 4

@@ -58,7 +58,7 @@ from typing import Any
 import pytest
 
 from raftplug import codec
-from raftplug._base.constants import (
+from raftplug.base.constants import (
     APPEND,
     APPEND_RESPONSE,
     CONFIGURATION,

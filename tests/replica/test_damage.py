@@ -5,7 +5,7 @@ import zlib
 import pytest
 
 from raftplug import Settings, Snapshot
-from raftplug._base.constants import NEVER
+from raftplug.base.constants import NEVER
 from raftplug.errors import RaftplugError, StateDamaged
 from raftplug.replica.agreement.divergences import Divergence
 from raftplug.replica.agreement.retraction import is_overruled

@@ -6,14 +6,14 @@ from unittest.mock import Mock
 
 import pytest
 
-from raftplug._base.constants import NEVER
-from raftplug._base.statuses import Status
-from raftplug._util.threads import run_here
+from raftplug.base.constants import NEVER
+from raftplug.base.statuses import Status
 from raftplug.errors import StateDamaged, Unavailable
 from raftplug.replica.agreement.divergences import Divergence
 from raftplug.replica.agreement.retraction import is_explained, is_overruled
 from raftplug.replica.damage import STATE, Damage
 from raftplug.replica.file_check import FileCheck
+from raftplug.runtime.threads import run_here
 
 cases = pytest.mark.parametrize
 DAY_US = 24 * 3600 * 1_000_000

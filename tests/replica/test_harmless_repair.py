@@ -14,7 +14,7 @@ from raftplug.errors import StateDamaged
 from raftplug.replica import damaged_files
 from raftplug.replica.damaged_files import DamagedDirectory, RenamedFiles
 from raftplug.storage import scrub
-from raftplug.storage.files import Files
+from raftplug.storage.journal.files import Files
 from raftplug.testing.kits import CheckFailed
 from raftplug.testing.kits.machine import checks
 from support.carts import Cart

@@ -10,11 +10,11 @@ import pytest
 from click.testing import CliRunner
 
 from raftplug import Node
-from raftplug._base.constants import LEADER
-from raftplug._base.settings import Settings
+from raftplug.base.constants import LEADER
+from raftplug.base.settings import Settings
 from raftplug.cli import main
 from raftplug.errors import Corrupt
-from raftplug.node.start.recovery import commit, sole_voter
+from raftplug.offline.recovery import commit, sole_voter
 from raftplug.replica.members.membership import plan
 from raftplug.storage.records import RecordStorage
 from raftplug.storage.rows import Put

@@ -6,12 +6,12 @@ from typing import Any
 
 import pytest
 
-from raftplug._base.constants import STALE, TRANSITION
-from raftplug._base.settings import Settings
-from raftplug._machine.state_machine import StateMachine
-from raftplug._util.foreign import described
+from raftplug.base.constants import STALE, TRANSITION
+from raftplug.base.settings import Settings
 from raftplug.core import Future
 from raftplug.errors import InvalidArgument, TransitionFailed
+from raftplug.inspection.foreign import described
+from raftplug.machine.state_machine import StateMachine
 from raftplug.node.registry.registry import Declared
 from raftplug.node.shutdown import Shutdown
 from raftplug.replica.skips import mark

@@ -7,8 +7,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from raftplug._base.constants import CLAIM
-from raftplug._base.ids import group_number
+from raftplug.base.constants import CLAIM
+from raftplug.base.ids import group_number
 from raftplug.storage import outcome_file
 from raftplug.storage.outcome_file import DirectoryOutcomeFile, OutcomeFile
 from raftplug.storage.outcomes import _ROW_CLAIM, Outcomes, _row

@@ -1,6 +1,6 @@
 """A state machine whose snapshot can be made far larger than its log."""
 
-from raftplug._machine.state_machine import Snapshot, StateMachine
+from raftplug.machine.state_machine import Snapshot, StateMachine
 
 
 class Blob(StateMachine):

@@ -5,9 +5,9 @@ from dataclasses import dataclass
 
 import raftplug
 from raftplug import logged
-from raftplug._machine.adapters import attached
-from raftplug._machine.apply_context import ApplyContext, Tick
-from raftplug._machine.failures import stops_call
+from raftplug.machine.adapters import attached
+from raftplug.machine.apply_context import ApplyContext, Tick
+from raftplug.machine.failures import stops_call
 
 
 class Size(enum.Enum):

@@ -5,7 +5,7 @@ import signal
 import time
 from collections.abc import Callable
 
-from raftplug._util import forks
+from raftplug.runtime import forks
 
 PATIENCE_S = 60.0
 

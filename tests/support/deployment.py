@@ -13,8 +13,8 @@ from typing import Any
 from unittest import mock
 
 from raftplug import Client, Node, Settings
-from raftplug._machine.state_machine import Snapshot, StateMachine
 from raftplug.errors import RaftplugError
+from raftplug.machine.state_machine import Snapshot, StateMachine
 from raftplug.testing.clock import VirtualClock
 from raftplug.transport.memory import MemoryHub
 from support.waiting import timed_out
@@ -101,7 +101,7 @@ class Deployment:
         for source in ("os.urandom", "random._urandom"):
             self._patches.enter_context(mock.patch(source, self._entropy.randbytes))
         wall = SimpleNamespace(time=lambda: self.clock.wall_ms() / 1000, time_ns=lambda: self.clock.wall_ms() * 10**6)
-        for module in ("raftplug.client.restore", "raftplug.node.start.recovery"):  # They date the new cluster.
+        for module in ("raftplug.offline.restore", "raftplug.offline.recovery"):  # They date the new cluster.
             self._patches.enter_context(mock.patch.object(importlib.import_module(module), "time", wall))
         self.clock.__enter__()
         return self

@@ -8,10 +8,10 @@ from collections.abc import Callable
 from typing import Any
 
 from raftplug import Client, core
-from raftplug._base.settings import Settings
-from raftplug._util.threads import Clock
+from raftplug.base.settings import Settings
 from raftplug.core import Future, ends_at
 from raftplug.facade import Steps
+from raftplug.runtime.threads import Clock
 from support.world import IDS, World
 
 STEP_US = 5_000

@@ -10,7 +10,7 @@ from collections import defaultdict
 from concurrent.futures import Future
 from unittest import mock
 
-from raftplug.storage.files import Files, run
+from raftplug.storage.journal.files import Files, run
 
 MOST_SYNCS = 8  # A job runs after at most this many syncs, and counts as done after at most as many more.
 

@@ -1,6 +1,6 @@
 """`Fleet`: a `World` whose nodes can be restarted with different state machine code."""
 
-from raftplug._machine.state_machine import Snapshot, StateMachine
+from raftplug.machine.state_machine import Snapshot, StateMachine
 from raftplug.node.shutdown import Shutdown
 from raftplug.replica.agreement.entries import seals_in
 from support.world import IDS, World

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections import Counter
 from typing import Any
 
-from raftplug._base.settings import Settings
-from raftplug._machine.state_machine import StateMachine
+from raftplug.base.settings import Settings
+from raftplug.machine.state_machine import StateMachine
 from support import world as worlds
 
 

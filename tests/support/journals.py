@@ -1,7 +1,7 @@
 """Creates journals for the tests of the storage."""
 
-from raftplug.storage.files import Files
-from raftplug.storage.journal import Journal
+from raftplug.storage.journal.files import Files
+from raftplug.storage.journal.journal import Journal
 
 
 def made(files: Files) -> Journal:

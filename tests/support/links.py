@@ -11,7 +11,7 @@ for conflicting clusters, and the model reproduces those:
 
 from __future__ import annotations
 
-from raftplug._base.ids import NO_CLUSTER
+from raftplug.base.ids import NO_CLUSTER
 from raftplug.errors import TransportError
 from raftplug.problems import Problem
 from raftplug.transport.memory import MemoryCluster, MemoryHub

@@ -5,11 +5,11 @@ import math
 from unittest import mock
 
 THRESHOLDS = {
-    "backup": "raftplug.cli.copying._QUIET_S",  # "has no leader; waiting"
-    "dev": "raftplug.cli.dev._CHECK_S",  # New problems, such as a slow disk.
-    "doctor": "raftplug.cli.doctor._SLOW_REDIS_MS",
-    "rehearse": "raftplug.cli.rehearse._PROGRESS_INTERVAL_S",
-    "restore": "raftplug.cli.rehearse._PROGRESS_INTERVAL_S",
+    "backup": "raftplug.cli.commands.backup.copying._QUIET_S",  # "has no leader; waiting"
+    "dev": "raftplug.cli.commands.dev._CHECK_S",  # New problems, such as a slow disk.
+    "doctor": "raftplug.cli.commands.doctor._SLOW_REDIS_MS",
+    "rehearse": "raftplug.cli.commands.rehearse._PROGRESS_INTERVAL_S",
+    "restore": "raftplug.cli.commands.rehearse._PROGRESS_INTERVAL_S",
 }
 NO_TIMED_NOTICES = f"""
 import math, sys, unittest.mock

@@ -9,9 +9,9 @@ from typing import NamedTuple
 import pydantic
 
 from raftplug import codec
-from raftplug._base.constants import FAILED, TICK, TRANSITION
-from raftplug._machine.adapters import driven
-from raftplug._machine.apply_context import Tick
+from raftplug.base.constants import FAILED, TICK, TRANSITION
+from raftplug.machine.adapters import driven
+from raftplug.machine.apply_context import Tick
 from raftplug.testing.kits.replica import TERM, Replica
 
 

@@ -11,7 +11,7 @@ from bisect import insort
 from collections.abc import Iterator
 from typing import Any
 
-from raftplug._machine.state_machine import Snapshot, StateMachine, Wait
+from raftplug.machine.state_machine import Snapshot, StateMachine, Wait
 
 
 class Reminders(StateMachine):

@@ -10,8 +10,8 @@ from click.testing import CliRunner
 
 from raftplug import Settings
 from raftplug.cli import main
-from raftplug.cli.replaying import point_in_time
 from raftplug.client.backup import Archive
+from raftplug.offline.replay import point_in_time
 from support.notices import no_timed_notices
 
 

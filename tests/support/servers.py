@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 import pytest
 import redis
 
-from raftplug._machine.state_machine import StateMachine
+from raftplug.machine.state_machine import StateMachine
 from raftplug.node.node import Node
 from raftplug.transport.embedded_server import EmbeddedServer
 from support.waiting import wait_until

@@ -9,7 +9,7 @@ import random
 from pathlib import Path
 from unittest import mock
 
-from raftplug.storage.files import Files
+from raftplug.storage.journal.files import Files
 from raftplug.storage.outcome_file import DirectoryOutcomeFile
 
 PLENTY = 1 << 40

@@ -12,7 +12,7 @@ from zoneinfo import ZoneInfo
 
 import raftplug
 from raftplug import heaps, logged
-from raftplug._machine.adapters import driven
+from raftplug.machine.adapters import driven
 from support import plain_classes
 from support.plain_classes import CLASSES, Item, Model, Slotted, graph, restored, snapshot_of
 

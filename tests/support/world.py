@@ -8,13 +8,13 @@ from dataclasses import replace
 from typing import Any
 
 from raftplug import codec
-from raftplug._base.constants import LEADER, LINEARIZABLE
-from raftplug._base.ids import names_digest
-from raftplug._base.settings import Settings
-from raftplug._machine.state_machine import Snapshot, StateMachine
+from raftplug.base.constants import LEADER, LINEARIZABLE
+from raftplug.base.ids import names_digest
+from raftplug.base.settings import Settings
 from raftplug.client.assembly import make_loop
 from raftplug.client.loop import ClientLoop
 from raftplug.core import Future
+from raftplug.machine.state_machine import Snapshot, StateMachine
 from raftplug.node.assembly import Executors
 from raftplug.node.loop import NodeLoop
 from raftplug.replica.driver import Driver

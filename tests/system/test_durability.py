@@ -25,7 +25,7 @@ import pytest
 
 import raftplug
 from raftplug import core as chosen_core
-from raftplug._base.constants import APPEND, APPEND_RESPONSE, VOTE, VOTE_RESPONSE
+from raftplug.base.constants import APPEND, APPEND_RESPONSE, VOTE, VOTE_RESPONSE
 from raftplug.errors import MalformedMessage, RaftplugError
 from raftplug.transport.embedded_server import EmbeddedServer
 from raftplug.wire.frames import decode_frame
@@ -98,7 +98,7 @@ NODE = """
 import os, sys
 from raftplug.node.node import Node
 from raftplug.storage.disk import DirectoryStorage
-from raftplug._base.ids import names_digest
+from raftplug.base.ids import names_digest
 directory, name, url, synchronous = sys.argv[1:]
 if synchronous == "OFF":
     os.fsync = os.fdatasync = lambda descriptor: None

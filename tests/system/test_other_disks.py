@@ -16,13 +16,13 @@ from raftplug_queue import Jobs
 
 import raftplug
 from raftplug import Client, Settings
-from raftplug._util.disks import UNLIMITED, DiskSpace, free_bytes
 from raftplug.client.erasure import erase
 from raftplug.errors import DiskFull, StorageFailed
+from raftplug.runtime.disks import UNLIMITED, DiskSpace, free_bytes
 from raftplug.storage import owner
-from raftplug.storage.files import Files
 from raftplug.storage.filesystem import room
-from raftplug.storage.journal import Journal
+from raftplug.storage.journal.files import Files
+from raftplug.storage.journal.journal import Journal
 from support.carts import Cart
 from support.deployment import Deployment, Ledger
 from support.ports import REFUSED_URL

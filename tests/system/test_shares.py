@@ -12,7 +12,7 @@ import pytest
 from raftplug_kv import KV
 
 from raftplug import Client, Settings
-from raftplug.client.new_file import NewFile
+from raftplug.storage.new_file import NewFile
 from support.deployment import Deployment
 from support.processes import invoke, refused, succeeded
 from support.processes import raftplug as run

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 from hypothesis import strategies as st
 
-from raftplug._machine.state_machine import StateMachine
 from raftplug.errors import InvalidArgument
+from raftplug.machine.state_machine import StateMachine
 from raftplug.testing.kits import FAILED, PASSED, run
 from raftplug.testing.kits.machine import checks
 from support.reminders import (

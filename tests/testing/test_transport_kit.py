@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from raftplug import Cluster, hookimpl
-from raftplug._base.ids import Id
-from raftplug.cli import new_plugin
+from raftplug.base.ids import Id
+from raftplug.cli.commands.plugins import new_plugin
 from raftplug.plugins import Plugins
 from raftplug.testing.kits import FAILED, PASSED, Check, run
 from raftplug.testing.kits import transport as kit
@@ -171,7 +171,7 @@ def test_receive_messages_returning_none_fails_before_any_node_starts(monkeypatc
 
 def test_plugins_check_warns_if_it_checked_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     plugin = {"name": "bus", "errors": [], "machines": [], "transports": ["bus"], "services": []}
-    monkeypatch.setattr("raftplug.cli.plugins._listing", lambda plugins: [plugin])
+    monkeypatch.setattr("raftplug.cli.commands.plugins._listing", lambda plugins: [plugin])
     skipped = succeeded(invoke("plugins", "check", "bus"))
     assert "no checks ran for bus" in skipped.stderr and "give --url bus://" in skipped.stdout
 

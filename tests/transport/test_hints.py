@@ -5,7 +5,7 @@ import contextlib
 import pytest
 
 from raftplug import Client, Node
-from raftplug._base.ids import NO_CLUSTER, names_digest
+from raftplug.base.ids import NO_CLUSTER, names_digest
 from raftplug.plugins import default
 from raftplug.transport.cluster import _WithDefaults, trust
 from raftplug.wire.cluster_key import cluster_keys

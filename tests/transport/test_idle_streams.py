@@ -6,7 +6,7 @@ import math
 import pytest
 import redis
 
-from raftplug._base.settings import Settings
+from raftplug.base.settings import Settings
 from raftplug.transport.redis import reads, streams
 from support import servers
 from support.waiting import wait_until

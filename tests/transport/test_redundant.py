@@ -9,7 +9,7 @@ import redis
 from click.testing import CliRunner
 
 from raftplug import Client, Node, Settings
-from raftplug.cli import doctor, status
+from raftplug.cli.commands import doctor, status
 from raftplug.errors import InvalidArgument, TransportError
 from raftplug.problems import Problem
 from raftplug.testing.kits import FAILED, run, transport

@@ -27,10 +27,10 @@ import pytest
 
 import raftplug
 from raftplug import StoredAs, Types, codec, errors
-from raftplug._machine.adapters import driven
-from raftplug._machine.apply_context import ApplyContext
-from raftplug._machine.failures import FIELDS
-from raftplug._old_data.earlier_types import earlier_types
+from raftplug.machine.adapters import driven
+from raftplug.machine.apply_context import ApplyContext
+from raftplug.machine.failures import FIELDS
+from raftplug.old_data.earlier_types import earlier_types
 from raftplug.typed.exceptions import as_declared, attach_fields
 from raftplug.typed.sets import SortedSet, in_order, sorted_key
 from raftplug.typed.types import Undeclared

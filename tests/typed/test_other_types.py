@@ -23,8 +23,8 @@ from pydantic import HttpUrl, SecretBytes, SecretStr
 
 import raftplug
 from raftplug import StoredAs, Types, errors, logged
-from raftplug._machine.adapters import attached
-from raftplug._old_data.earlier_types import earlier_types
+from raftplug.machine.adapters import attached
+from raftplug.old_data.earlier_types import earlier_types
 from raftplug.testing import ThreeNodes, emitted
 from raftplug.testing.kits.calls import example_call
 from raftplug.testing.kits.sources import watched

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftplug._base.constants import NO_MAC
+from raftplug.base.constants import NO_MAC
 from raftplug.wire import encryption
 from raftplug.wire.encryption import FrameCipher
 from raftplug.wire.framing import HEADER

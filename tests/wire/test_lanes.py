@@ -2,7 +2,7 @@
 
 from types import SimpleNamespace
 
-from raftplug._base.constants import REQUEST
+from raftplug.base.constants import REQUEST
 from raftplug.wire.lanes import Lanes
 from raftplug.wire.window import LEAST_BYTES
 

@@ -8,7 +8,7 @@ import msgpack
 import pytest
 
 from raftplug import Settings
-from raftplug._base.constants import FRAGMENT, IN_LINE_TIMEOUTS, OK, REFUSED_OVERLOADED, REPLY, UNKNOWN
+from raftplug.base.constants import FRAGMENT, IN_LINE_TIMEOUTS, OK, REFUSED_OVERLOADED, REPLY, UNKNOWN
 from raftplug.wire import reply_line
 from raftplug.wire.frames import decode_frame
 from raftplug.wire.lanes import Lanes

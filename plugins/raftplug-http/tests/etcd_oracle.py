@@ -28,7 +28,7 @@ from typing import Any
 import click
 from raftplug_http import etcd_json
 from raftplug_kv.errors import KVError
-from raftplug_kv.machine import QUERIES, Machine
+from raftplug_kv.machine.machine import QUERIES, Machine
 
 from raftplug import ApplyContext
 

@@ -15,7 +15,7 @@ from typing import Any
 
 import etcd_oracle
 import pytest
-from raftplug_kv import reads
+from raftplug_kv.machine import reads
 from served import Served, ask, served, wait_until_ready
 
 from support.ports import REFUSED

@@ -11,9 +11,9 @@ from raftplug_kv import Machine
 from served import ask, served, wait_until_ready
 
 from raftplug import Client, Node
-from raftplug.client.restore import restore
 from raftplug.errors import LocalFailure
 from raftplug.kit.batching import Waits
+from raftplug.offline.restore import restore
 from support.deployment import Ledger
 
 WATCH = b'{"create_request": {"key": "YQ=="}}'

@@ -15,7 +15,7 @@ from raftplug_kv import KV, Machine
 from served import Served, ask
 
 from raftplug import Client
-from raftplug.cli.status import command
+from raftplug.cli.commands.status import command
 from raftplug.errors import DiskFull, RaftplugError
 from raftplug.storage.records import RecordStorage
 from raftplug.transport.redis import connect_probe

@@ -20,7 +20,7 @@ from typing import Any
 import click
 from raftplug_kv import Machine
 
-from raftplug._base.settings import Settings
+from raftplug.base.settings import Settings
 from raftplug.errors import ClusterError, Overloaded, Unavailable
 from raftplug.facade import Steps
 

@@ -6,7 +6,7 @@ import pytest
 from raftplug_kv import AsyncKV
 from raftplug_kv.errors import InvalidRequest
 from raftplug_kv.etcd import Backend, Budget, Elections, Responses, read, status_of
-from raftplug_kv.machine import Machine
+from raftplug_kv.machine.machine import Machine
 
 from raftplug.errors import TooLarge
 from raftplug.testing import VirtualCluster

@@ -14,7 +14,7 @@ from raftplug_kv import AsyncKV
 from raftplug_kv.client import prefix_end
 from raftplug_kv.etcd import Backend, Budget, Responses
 from raftplug_kv.etcd.watches import Watches
-from raftplug_kv.machine import Machine
+from raftplug_kv.machine.machine import Machine
 
 from raftplug.testing import VirtualCluster
 

@@ -4,9 +4,9 @@ import pytest
 from raftplug_kv import KV, DistributedDict
 from raftplug_kv.catalog import Catalog
 from raftplug_kv.client import put
-from raftplug_kv.formats import Formats
-from raftplug_kv.quota import KEY_BYTES
-from raftplug_kv.store import Store
+from raftplug_kv.machine.formats import Formats
+from raftplug_kv.machine.quota import KEY_BYTES
+from raftplug_kv.machine.store import Store
 
 from raftplug import Settings
 from raftplug.errors import QuotaExceeded

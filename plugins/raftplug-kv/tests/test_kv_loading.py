@@ -4,7 +4,7 @@ import random
 
 import pytest
 from raftplug_kv import KV
-from raftplug_kv.store import _LOADED_KEYS, Store, _raw_parts
+from raftplug_kv.machine.store import _LOADED_KEYS, Store, _raw_parts
 
 from raftplug.testing import VirtualCluster
 
@@ -49,7 +49,7 @@ def test_after_a_restart_an_old_lease_does_not_delete_a_key_that_was_put_again()
 
 @pytest.mark.parametrize(("count", "versions"), [(2_000, 1), (200, 30), (1, 300)])
 def test_store_is_loaded_and_saved_in_chunks_of_bounded_size(monkeypatch, count, versions):
-    monkeypatch.setattr("raftplug_kv.store._RAW_BYTES", 1_000)
+    monkeypatch.setattr("raftplug_kv.machine.store._RAW_BYTES", 1_000)
     store = Store()
     store.restore(parts_of([b"%04d" % number for number in range(count)], versions), [])
     blocks = store._blocks.between(b"", None)

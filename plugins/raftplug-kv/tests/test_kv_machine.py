@@ -13,8 +13,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from raftplug_kv import Machine, raftplug_state_machines
-from raftplug_kv.store import Store
-from raftplug_kv.values import same
+from raftplug_kv.machine.store import Store
+from raftplug_kv.machine.values import same
 
 from raftplug import ApplyContext, Snapshot
 from raftplug.testing.kits import FAILED, Check, run

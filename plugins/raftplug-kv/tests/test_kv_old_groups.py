@@ -14,7 +14,7 @@ from raftplug import Client, Node, was_executed
 from raftplug.cli import main
 from raftplug.client.backup import Backup
 from raftplug.errors import InvalidArgument
-from raftplug.rehearsal.replica import recorded
+from raftplug.offline.rehearsal.replica import recorded
 from raftplug.testing import VirtualCluster
 from raftplug.wire.description import MachineName
 from support.waiting import wait_until

@@ -6,8 +6,9 @@ A `DistributedDict` reads its keys in pages too.
 from random import Random
 
 import pytest
-from raftplug_kv import KV, AsyncKV, DistributedDict, Machine, reads
+from raftplug_kv import KV, AsyncKV, DistributedDict, Machine
 from raftplug_kv.etcd import Budget, Pages
+from raftplug_kv.machine import reads
 
 from raftplug.testing import VirtualCluster
 

@@ -2,7 +2,7 @@
 
 from hypothesis import given
 from hypothesis import strategies as st
-from raftplug_kv.traces import common_prefix
+from raftplug_kv.machine.traces import common_prefix
 
 KEYS = st.lists(st.sampled_from(b"\0a\xff"), max_size=5).map(bytes)
 

@@ -7,7 +7,8 @@ from random import Random
 from unittest.mock import patch
 
 import pytest
-from raftplug_primitives import Counter, Lease, Lock, Map, Primitives, Queue, items, pages
+from raftplug_primitives import Counter, Lease, Lock, Map, Primitives, Queue
+from raftplug_primitives.machine import items, pages
 from raftplug_primitives.requests import page_of
 
 from raftplug import ApplyContext, Client, Node, Settings

@@ -7,8 +7,8 @@ from random import Random
 from typing import Any
 
 import pytest
-from raftplug_primitives.fields import lease_ticket
-from raftplug_primitives.machine import Primitives
+from raftplug_primitives.machine.fields import lease_ticket
+from raftplug_primitives.machine.machine import Primitives
 
 from raftplug import ApplyContext, Wait
 from raftplug.testing.kits import Check, machine

@@ -6,7 +6,8 @@ from random import Random
 from unittest.mock import patch
 
 import pytest
-from raftplug_primitives import Group, LockLost, Map, Primitives, Queue, Set, items, parts, staging
+from raftplug_primitives import Group, LockLost, Map, Primitives, Queue, Set, parts
+from raftplug_primitives.machine import items, staging
 
 from raftplug import ApplyContext
 from raftplug.codec import encode

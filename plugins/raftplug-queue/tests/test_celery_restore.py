@@ -13,8 +13,8 @@ from raftplug_queue.celery import backend, broker
 from raftplug_queue.celery.feed import Start
 from raftplug_queue.celery.transport import confirm
 
-from raftplug.client.restore import restore
 from raftplug.errors import ClusterError, Unavailable
+from raftplug.offline.restore import restore
 from support.deployment import Deployment
 
 

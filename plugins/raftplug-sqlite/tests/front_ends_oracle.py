@@ -17,7 +17,7 @@ from pathlib import Path
 import apsw
 import raftplug_sqlite
 from raftplug_sqlite.client import Database
-from raftplug_sqlite.command.session import Session
+from raftplug_sqlite.commands.session import Session
 from sql_statements import SCHEMA, SECOND_SCHEMA, VIRTUAL, limits, second_statement, statement, tables
 
 from raftplug import Client, Node

@@ -27,7 +27,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from raftplug_sqlite import CommitUnknown, connect
-from raftplug_sqlite.session import FOR_UPDATE, PATIENCE
+from raftplug_sqlite.dbapi.session import FOR_UPDATE, PATIENCE
 
 from raftplug.testing import NodeProcesses
 

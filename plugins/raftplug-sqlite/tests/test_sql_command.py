@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 from raftplug_sqlite.client import Database
-from raftplug_sqlite.command import shell
-from raftplug_sqlite.command.session import Session
+from raftplug_sqlite.commands import shell
+from raftplug_sqlite.commands.session import Session
 
 from raftplug.cli import main
 from raftplug.testing import ThreeNodes

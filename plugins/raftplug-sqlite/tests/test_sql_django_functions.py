@@ -108,7 +108,7 @@ def test_invalid_arguments_fail_only_their_statement(db, call):
 
 @pytest.mark.process
 def test_the_functions_do_not_import_django():
-    code = "import sys, raftplug_sqlite.django.functions; assert 'django' not in sys.modules"
+    code = "import sys, raftplug_sqlite.engine.django_functions; assert 'django' not in sys.modules"
     subprocess.run([sys.executable, "-c", code], check=True)
 
 

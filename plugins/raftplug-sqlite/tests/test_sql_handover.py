@@ -4,7 +4,9 @@ from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 
 import pytest
-from raftplug_sqlite import handover, operations, pages, readers, session
+from raftplug_sqlite.client import handover, pages
+from raftplug_sqlite.dbapi import session
+from raftplug_sqlite.machine import operations, readers
 
 from support.waiting import wait_until
 

@@ -10,7 +10,8 @@ import sys
 
 import pytest
 import sqlalchemy as sa
-from raftplug_sqlite import TransactionEnded, session
+from raftplug_sqlite import TransactionEnded
+from raftplug_sqlite.dbapi import session
 from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.orm import Session
 
@@ -206,8 +207,9 @@ import pytest
 from django.conf import settings
 from django.db import OperationalError, connections, models, transaction
 from django.db.backends.signals import connection_created
-from raftplug_sqlite import connect, session
-from raftplug_sqlite.machine import Machine
+from raftplug_sqlite import connect
+from raftplug_sqlite.dbapi import session
+from raftplug_sqlite.machine.machine import Machine
 from raftplug import Node
 
 LEVELS = [

@@ -8,9 +8,10 @@ from random import Random
 
 import pytest
 import sql_replica
-from raftplug_sqlite import pool, scans
-from raftplug_sqlite.engine import Engine
-from raftplug_sqlite.machine import Machine
+from raftplug_sqlite.engine import scans
+from raftplug_sqlite.engine.engine import Engine
+from raftplug_sqlite.machine import pool
+from raftplug_sqlite.machine.machine import Machine
 from sql_replica import NUMBERS, Replica
 
 db = sql_replica.newest
@@ -100,7 +101,7 @@ def test_results_and_step_counts_are_the_same_with_warm_and_cold_caches(tmp_path
     # Now nothing is cached, and each query replaces the date functions itself, on a new connection.
     monkeypatch.setattr(scans, "DEFINITIONS", scans.Cache(scans._stored_definition, 0))
     monkeypatch.setattr(scans, "statement", scans._statement)
-    monkeypatch.setattr("raftplug_sqlite.readers.checked_dates_of", lambda *_: frozenset())
+    monkeypatch.setattr("raftplug_sqlite.machine.readers.checked_dates_of", lambda *_: frozenset())
     with closing((cold := Replica(tmp_path, version)).machine):
         found = run_random_history(cold, seed, lambda: cold.machine._readers.pool.renew(cold.machine._path()))
     assert found == expected

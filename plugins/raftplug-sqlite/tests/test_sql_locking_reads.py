@@ -6,7 +6,8 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
 import pytest
-from raftplug_sqlite import TransactionEnded, connect, session
+from raftplug_sqlite import TransactionEnded, connect
+from raftplug_sqlite.dbapi import session
 
 from raftplug.testing import ThreeNodes
 from support.manual import section

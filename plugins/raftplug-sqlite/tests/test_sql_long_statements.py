@@ -14,10 +14,11 @@ from unittest.mock import Mock
 
 import pytest
 import sqlalchemy as sa
-from raftplug_sqlite import TransactionEnded, read_tickets
+from raftplug_sqlite import TransactionEnded
 from raftplug_sqlite.client import AsyncDatabase, Database
-from raftplug_sqlite.engine import Engine
-from raftplug_sqlite.machine import Machine
+from raftplug_sqlite.dbapi import read_tickets
+from raftplug_sqlite.engine.engine import Engine
+from raftplug_sqlite.machine.machine import Machine
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from raftplug import was_executed

@@ -5,8 +5,7 @@ import sqlite3
 import threading
 
 import pytest
-from raftplug_sqlite import requests
-from raftplug_sqlite.client import AsyncDatabase, Database
+from raftplug_sqlite.client import AsyncDatabase, Database, requests
 
 INSERT = [("insert into t values(2)", ())]
 

@@ -7,7 +7,7 @@ from contextlib import closing, contextmanager
 import pytest
 from raftplug_sqlite import connect, libraries
 from raftplug_sqlite.client import Database
-from raftplug_sqlite.machine import Machine
+from raftplug_sqlite.machine.machine import Machine
 
 from raftplug import was_executed
 from raftplug.errors import Unavailable

@@ -7,7 +7,9 @@ from contextlib import closing
 
 import pytest
 import sqlalchemy as sa
-from raftplug_sqlite import connect, read_tickets, session, tickets
+from raftplug_sqlite import connect
+from raftplug_sqlite.client import tickets
+from raftplug_sqlite.dbapi import read_tickets, session
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from raftplug import was_executed

@@ -3,7 +3,7 @@
 from importlib.metadata import entry_points
 from typing import Any
 
-_LEFT_OUT = ("raftplug._pyinstaller", "raftplug.bench", "raftplug.cli.bench", "raftplug.testing.fixtures")
+_LEFT_OUT = ("raftplug._pyinstaller", "raftplug.bench", "raftplug.cli.commands.bench", "raftplug.testing.fixtures")
 
 
 def hook(api: Any) -> None:

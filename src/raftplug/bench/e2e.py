@@ -14,7 +14,7 @@ from pathlib import Path
 from time import perf_counter, process_time
 from typing import Final
 
-from raftplug._base.constants import ENTRY_HEADER_BYTES
+from raftplug.base.constants import ENTRY_HEADER_BYTES
 from raftplug.bench.floor import DISKS, Floor
 from raftplug.bench.member import transition_of
 from raftplug.bench.members import Members

@@ -24,7 +24,7 @@ from time import perf_counter
 from typing import Any, Final
 from urllib.parse import unquote, urlsplit
 
-from raftplug._util.launcher import Launcher, Stop
+from raftplug.runtime.launcher import Launcher, Stop
 from raftplug.system import sync_data
 
 DISKS: Final = ("sqlite", "fdatasync")

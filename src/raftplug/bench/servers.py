@@ -7,7 +7,7 @@ import secrets
 from contextlib import closing
 
 from raftplug import urls
-from raftplug._base.settings import Settings
+from raftplug.base.settings import Settings
 from raftplug.errors import InvalidArgument, RaftplugError, Unavailable
 from raftplug.plugins import default
 from raftplug.transport.cluster import with_defaults

@@ -6,7 +6,7 @@ import os
 from dataclasses import asdict
 from typing import Final
 
-from raftplug._base.settings import CONFIG_VARIABLE, Settings
+from raftplug.base.settings import CONFIG_VARIABLE, Settings
 
 # These name a deployment's files.  In particular, a benchmark must not write into its archive.
 _IGNORED: Final = (CONFIG_VARIABLE, "RAFTPLUG_ARCHIVE_DIR")

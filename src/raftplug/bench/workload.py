@@ -12,12 +12,12 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from raftplug._machine import machine_factory
-from raftplug._machine.adapters import driven, subject_of
-from raftplug._util.foreign import described, type_name
 from raftplug.classes.keyed.machine import KeyedMachine
 from raftplug.classes.machine import ReplicatedMachine
 from raftplug.errors import InvalidArgument
+from raftplug.inspection.foreign import described, type_name
+from raftplug.machine import machine_factory
+from raftplug.machine.adapters import driven, subject_of
 from raftplug.plugins import default
 from raftplug.typed.machine import TypedMachine
 

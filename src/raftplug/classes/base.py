@@ -15,9 +15,6 @@ from copy import deepcopy
 from functools import cache, wraps
 from typing import TYPE_CHECKING, Any, ClassVar, TypeVar
 
-from raftplug._machine.adapters import HOOK
-from raftplug._old_data.nested import APART
-from raftplug._util import reloads
 from raftplug.classes import definition, local, scratch
 from raftplug.classes.ambient import isolated_read, note_import
 from raftplug.classes.calls import MARK
@@ -29,6 +26,9 @@ from raftplug.classes.tracking import hooks, nested
 from raftplug.classes.tracking.commit import MACHINE_TAG
 from raftplug.classes.tracking.current import Tracked, here, may_change
 from raftplug.errors import InvalidArgument, InvalidTransition, ReadOnlyState
+from raftplug.machine.adapters import HOOK
+from raftplug.old_data.nested import APART
+from raftplug.typed import reloads
 from raftplug.typed.types import STANDS_FOR
 
 F = TypeVar("F", bound=Callable[..., Any])

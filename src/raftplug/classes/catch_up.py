@@ -16,9 +16,9 @@ from collections.abc import Callable
 from random import Random
 from typing import Final, NamedTuple
 
-from raftplug._machine.apply_context import ApplyContext
 from raftplug.classes.calls import TimersOverdue
 from raftplug.classes.state import State
+from raftplug.machine.apply_context import ApplyContext
 
 _TIMERS_AT_ONCE: Final = 1_000
 _TIMERS_PER_BATCH: Final = 100  # Progress is checked after each batch.

@@ -13,9 +13,9 @@ from functools import cached_property, partial, partialmethod, wraps
 from types import FunctionType
 from typing import Any, Final
 
-from raftplug._util.foreign import short
-from raftplug._util.signatures import closure_of
 from raftplug.errors import InvalidArgument
+from raftplug.inspection.foreign import short
+from raftplug.inspection.signatures import closure_of
 
 ORDER: Final = "put @raftplug.replicated first, above the method's other decorators"
 """The advice in errors about the order of decorators."""

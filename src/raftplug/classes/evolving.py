@@ -12,7 +12,6 @@ from contextlib import AbstractContextManager
 from functools import cached_property
 from typing import Any, Protocol
 
-from raftplug._util.foreign import type_name
 from raftplug.classes.evolution.edits import timer_calls
 from raftplug.classes.evolution.own_code import NestedDefaults
 from raftplug.classes.evolution.parameters import PARAMETERS, check_parameters, public_parameters
@@ -22,6 +21,7 @@ from raftplug.classes.snapshots import Loader
 from raftplug.classes.state import State
 from raftplug.classes.tracking.current import here
 from raftplug.errors import InvalidArgument
+from raftplug.inspection.foreign import type_name
 
 
 class WithoutSchema(Protocol):

@@ -11,11 +11,11 @@ import os
 import time
 from typing import Any, Final
 
-from raftplug._machine.apply_context import ApplyContext, Tick
 from raftplug.classes.ambient import fresh
 from raftplug.classes.calls import TYPED, TimersOverdue
 from raftplug.classes.machine import ReplicatedMachine
 from raftplug.classes.tracking.current import here
+from raftplug.machine.apply_context import ApplyContext, Tick
 
 _MAX_ATTEMPTS: Final = 1_000  # For a call that waits for overdue timers.  This takes the place of a proxy's timeout.
 

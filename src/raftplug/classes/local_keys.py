@@ -11,9 +11,9 @@ import traceback
 import weakref
 from typing import Any, Final
 
-from raftplug._machine.adapters import HOOK
 from raftplug.classes.tracking.current import here
 from raftplug.classes.tracking.records import Record
+from raftplug.machine.adapters import HOOK
 
 _keys: Final[dict[int, str]] = {}  # By id, since the user's class may have an `__eq__` and no hash.
 

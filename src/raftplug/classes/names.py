@@ -18,10 +18,10 @@ from itertools import islice
 from types import BuiltinMethodType, FunctionType, MethodType, MethodWrapperType
 from typing import Any, Final, NamedTuple
 
-from raftplug._util.foreign import short
-from raftplug._util.signatures import closure_of
 from raftplug.classes.tracking.reprs import brief, has_huge_repr
 from raftplug.errors import InvalidArgument, InvalidTransition
+from raftplug.inspection.foreign import short
+from raftplug.inspection.signatures import closure_of
 from raftplug.typed.sets import in_order
 from raftplug.typed.shapes import shape_of
 from raftplug.typed.types import Types

@@ -10,13 +10,13 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final
 
-from raftplug._machine.adapters import MigrationFailed
-from raftplug._machine.apply_context import ApplyContext
-from raftplug._util.foreign import short
 from raftplug.classes import calls
 from raftplug.classes.ledger.failed_timers import Failure
 from raftplug.classes.ledger.ledger import Ledger
 from raftplug.errors import InvalidArgument
+from raftplug.inspection.foreign import short
+from raftplug.machine.adapters import MigrationFailed
+from raftplug.machine.apply_context import ApplyContext
 
 if TYPE_CHECKING:
     from raftplug.classes.evolving import EvolvingState

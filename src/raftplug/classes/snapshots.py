@@ -29,8 +29,6 @@ from typing import Any, Final, Protocol
 import msgpack
 
 from raftplug import codec, core
-from raftplug._machine.failures import bad_time_in
-from raftplug._util.foreign import described
 from raftplug.classes.evolution.aside import Aside
 from raftplug.classes.names import Factories
 from raftplug.classes.tracking.carried import CarriedValue, carried_class, reached
@@ -41,6 +39,8 @@ from raftplug.classes.tracking.records import Record, new_record
 from raftplug.classes.tracking.sharing import counterparts
 from raftplug.core import _cy as cython
 from raftplug.errors import InvalidTransition, LocalFailure, MalformedMessage
+from raftplug.inspection.foreign import described
+from raftplug.machine.failures import bad_time_in
 from raftplug.typed.kinds import is_frozen_attrs
 from raftplug.typed.scalars import READERS, SCALARS, as_parsed
 from raftplug.typed.sets import SortedFrozenSet

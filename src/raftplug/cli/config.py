@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from raftplug._base.settings import CONFIG_VARIABLE
-from raftplug.client.config import VARIABLES as VARIABLES
-from raftplug.client.config import Config as Config
+from raftplug.base.settings import CONFIG_VARIABLE
+from raftplug.config.config import VARIABLES as VARIABLES
+from raftplug.config.config import Config as Config
 
 
 def without_deployment(environ: Mapping[str, str]) -> dict[str, str]:

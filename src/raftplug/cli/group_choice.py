@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from raftplug._util.libraries import OURS
 from raftplug.errors import QueryFailed
+from raftplug.inspection.libraries import OURS
 
 if TYPE_CHECKING:
     from raftplug.client.client import Client
@@ -48,7 +48,7 @@ def need_of(ctx: click.Context) -> Need:
 
     module = str(getattr(ctx.command.callback, "__module__", ""))
     if module.startswith("raftplug.cli."):
-        return Need(is_class=module.startswith("raftplug.cli.objects."))
+        return Need(is_class=module.startswith("raftplug.cli.commands.objects."))
     for plugin in default().listing():
         if ctx.find_root().invoked_subcommand in plugin["commands"]:
             return Need(tuple(plugin["machines"]), is_exclusive=_is_ours(plugin))

@@ -8,16 +8,16 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-from raftplug._base.ids import Id, listed
-from raftplug._base.settings import Settings
+from raftplug.base.ids import Id, listed
+from raftplug.base.settings import Settings
 from raftplug.cli import options, output
 from raftplug.errors import InvalidArgument, Unavailable, Unconfirmed
 from raftplug.outcomes import set_executed, was_executed
 
 if TYPE_CHECKING:
-    from raftplug._util.threads import Clock
     from raftplug.client.client import Client
     from raftplug.client.groups import Placement
+    from raftplug.runtime.threads import Clock
 
 _T = TypeVar("_T")
 _AT_ONCE: Final = 32  # Groups handled concurrently.  Each needs two threads and a client's connections.

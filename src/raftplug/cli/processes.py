@@ -9,8 +9,8 @@ import tempfile
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from raftplug._util.launcher import Launcher, Stop
 from raftplug.cli.config import without_deployment
+from raftplug.runtime.launcher import Launcher, Stop
 
 
 class LocalNodes(Launcher):

@@ -17,7 +17,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, Final, TextIO, cast
 
-from raftplug._util.reserved_stdout import ReservedStdout, plugin_call
+from raftplug.runtime.reserved_stdout import ReservedStdout, plugin_call
 
 _STDOUT: Final = 1
 _STDERR: Final = 2

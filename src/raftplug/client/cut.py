@@ -11,13 +11,13 @@ from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
-from raftplug._base.ids import Id
-from raftplug._base.operations import Cut
-from raftplug._base.protocol import TAKES_CUTS
-from raftplug._util.threads import Clock
+from raftplug.base.ids import Id
+from raftplug.base.operations import Cut
+from raftplug.base.protocol import TAKES_CUTS
 from raftplug.client.admin import Admin
 from raftplug.core import Future
 from raftplug.errors import InvalidArgument, PermissionDenied, RaftplugError, Unavailable
+from raftplug.runtime.threads import Clock
 from raftplug.storage.interface import StoredSnapshot
 from raftplug.storage.snapshot_transfer import NO_ROOM, from_fields
 from raftplug.wire.cut import MAX_PAUSE_MS, Pause, Readiness, Step, Taking

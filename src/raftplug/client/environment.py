@@ -8,9 +8,9 @@ from contextlib import suppress
 from functools import lru_cache
 from typing import Final, NamedTuple
 
-from raftplug._base.settings import CONFIG_VARIABLE, Settings
-from raftplug._base.variables import KEY_OPTIONS, TRANSPORT_OPTIONS
-from raftplug.client.config import VARIABLES, Config
+from raftplug.base.settings import CONFIG_VARIABLE, Settings
+from raftplug.base.variables import KEY_OPTIONS, TRANSPORT_OPTIONS
+from raftplug.config.config import VARIABLES, Config
 from raftplug.errors import InvalidArgument
 from raftplug.wire.cluster_key import KeyInput, read_key_file
 

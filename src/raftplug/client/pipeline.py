@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Generator
 from typing import Any
 
-from raftplug._base.constants import LINEARIZABLE, Consistency
-from raftplug._base.ids import Id, check_id
-from raftplug._base.settings import Settings
 from raftplug.arguments import check_consistency
+from raftplug.base.constants import LINEARIZABLE, Consistency
+from raftplug.base.ids import Id, check_id
+from raftplug.base.settings import Settings
 from raftplug.client.loop import ClientLoop
 from raftplug.core import Future, encode
 from raftplug.core.bulk import Request, gather

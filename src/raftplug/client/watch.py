@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from raftplug._util.foreign import short
 from raftplug.core import Future
 from raftplug.core.stop_signal import StopSignal, abandon
 from raftplug.errors import InvalidArgument
+from raftplug.inspection.foreign import short
 
 
 class Watch:

@@ -58,11 +58,11 @@ from raftplug.replica.leader.versions import Versions as Versions
 from raftplug.replica.replica_status import ReplicaStatus as ReplicaStatus
 from raftplug.replica.requests.proposals import Proposals as Proposals
 from raftplug.replica.requests.reads import Reads as Reads
-from raftplug.storage.blocks import block_parity as block_parity
-from raftplug.storage.blocks import block_sums as block_sums
-from raftplug.storage.blocks import bulk_crc32 as bulk_crc32
-from raftplug.storage.blocks import encode_changes as encode_changes
-from raftplug.storage.blocks import encode_record as encode_record
+from raftplug.storage.journal.blocks import block_parity as block_parity
+from raftplug.storage.journal.blocks import block_sums as block_sums
+from raftplug.storage.journal.blocks import bulk_crc32 as bulk_crc32
+from raftplug.storage.journal.blocks import encode_changes as encode_changes
+from raftplug.storage.journal.blocks import encode_record as encode_record
 from raftplug.storage.outcomes import Outcomes as Outcomes
 from raftplug.transport.redis.commands import pack_command as pack_command
 from raftplug.transport.redis.commands import take_sent as take_sent

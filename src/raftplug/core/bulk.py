@@ -12,9 +12,8 @@ from copy import copy
 from itertools import chain
 from typing import Any, Final
 
-from raftplug._base.constants import WINDOW
-from raftplug._base.settings import Settings
-from raftplug._util import threads
+from raftplug.base.constants import WINDOW
+from raftplug.base.settings import Settings
 from raftplug.core import Future, encode
 from raftplug.errors import (
     ClusterError,
@@ -24,6 +23,7 @@ from raftplug.errors import (
 )
 from raftplug.facade import Steps
 from raftplug.outcomes import set_executed, unconfirmed, was_executed
+from raftplug.runtime import threads
 
 Request = tuple[Any, ...]
 """The encoded request, its future, and any further values that the sending function needs."""

@@ -1,6 +1,6 @@
 """Declares the constants that the hot path compares with as C variables.  Part of `_core.pyx`.
 
-The values are in `_base/constants.py`.  When an included file imports a name that is declared here, the import assigns
+The values are in `base/constants.py`.  When an included file imports a name that is declared here, the import assigns
 the C variable.  A comparison then needs neither a module lookup nor a Python object.
 
 A name that is declared here but that no included file imports has the value 0.
@@ -21,7 +21,7 @@ cdef int PROBE, REPLICATE, INSTALL
 cdef int ENTRY_HEADER_BYTES
 cdef long long HIGHEST, NEVER, FAST_US, SLOW_US, JOB_ENTRIES, PUT_OFF_ENTRIES, PUT_OFF_US
 
-from raftplug._base.constants import LAST_MESSAGE_KIND, PROBE
+from raftplug.base.constants import LAST_MESSAGE_KIND, PROBE
 
 cdef long long LARGEST = 0x7FFFFFFFFFFFFFFF  # The largest index, term or counter that fits into a `long long`.
 cdef long long LARGEST_INDEX = refusals.LARGEST_INDEX

@@ -7,8 +7,8 @@ from collections.abc import Callable, Mapping
 from typing import Final, TypeVar
 
 from raftplug import codec
-from raftplug._base.ids import Id
-from raftplug._base.protocol import FENCES
+from raftplug.base.ids import Id
+from raftplug.base.protocol import FENCES
 from raftplug.errors import InvalidArgument, MalformedMessage
 
 _T = TypeVar("_T")

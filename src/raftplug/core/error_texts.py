@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from raftplug._base.constants import ENTRY_HEADER_BYTES, LAST_MESSAGE_KIND, LIMIT
-from raftplug._base.ids import Id
+from raftplug.base.constants import ENTRY_HEADER_BYTES, LAST_MESSAGE_KIND, LIMIT
+from raftplug.base.ids import Id
 from raftplug.errors import (
     ClusterError,
     InvalidArgument,

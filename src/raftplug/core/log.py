@@ -16,8 +16,8 @@ from struct import Struct
 from typing import Any, final
 from zlib import crc32
 
-from raftplug._base.constants import APPEND, ENTRY_HEADER_BYTES, LAST_MESSAGE_KIND, LIMIT, PROBE
-from raftplug._base.ids import Id
+from raftplug.base.constants import APPEND, ENTRY_HEADER_BYTES, LAST_MESSAGE_KIND, LIMIT, PROBE
+from raftplug.base.ids import Id
 from raftplug.core import error_texts as refusals
 
 _HEADER = Struct("<QQBII")

@@ -4,7 +4,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from raftplug import errors
-from raftplug._base.constants import FAILED, REFUSED_NOT_LEADER, REFUSED_UNAVAILABLE, UNKNOWN, ReplyCode
+from raftplug.base.constants import FAILED, REFUSED_NOT_LEADER, REFUSED_UNAVAILABLE, UNKNOWN, ReplyCode
 from raftplug.core import _cy as cython
 
 if not cython.compiled:

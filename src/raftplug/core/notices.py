@@ -6,7 +6,7 @@ Like raft.py, this file is written in Cython's pure-Python mode, and is part of 
 from collections.abc import Callable
 from typing import Any, Final
 
-from raftplug._base.constants import NEVER
+from raftplug.base.constants import NEVER
 from raftplug.core import _cy as cython
 from raftplug.core import error_texts as refusals
 

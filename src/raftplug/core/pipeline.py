@@ -8,12 +8,12 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, Final
 
-from raftplug._base.constants import CONFIGURATION, ENTRY_HEADER_BYTES, FAILED, NEVER, OK, TRANSITION
-from raftplug._base.metering import WEIGHT
-from raftplug._util.foreign import is_interrupt
 from raftplug.arguments import LONGEST_S, Seconds, seconds
+from raftplug.base.constants import CONFIGURATION, ENTRY_HEADER_BYTES, FAILED, NEVER, OK, TRANSITION
+from raftplug.base.metering import WEIGHT
 from raftplug.core import _cy as cython
 from raftplug.core import error_texts as refusals
+from raftplug.inspection.foreign import is_interrupt
 
 if not cython.compiled:
     from time import monotonic_ns

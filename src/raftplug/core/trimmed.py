@@ -16,7 +16,7 @@ from itertools import pairwise
 from struct import Struct
 from typing import Any, Final, NamedTuple
 
-from raftplug._base.constants import LIMIT
+from raftplug.base.constants import LIMIT
 
 _ENTRY: Final = Struct("<QQQ")
 

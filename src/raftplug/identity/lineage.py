@@ -16,7 +16,7 @@ import hashlib
 from collections.abc import Sequence
 from typing import Final
 
-from raftplug._base.constants import NEVER
+from raftplug.base.constants import NEVER
 from raftplug.wire.directory_record import NodeRecord
 
 Side = Sequence[NodeRecord]

@@ -16,8 +16,8 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Any, Final, NamedTuple
 
-from raftplug._base.constants import NEVER
-from raftplug._base.ids import Id
+from raftplug.base.constants import NEVER
+from raftplug.base.ids import Id
 from raftplug.identity.facts import Life, Observed
 from raftplug.wire.cluster_key import Key, other_key
 from raftplug.wire.directory_record import NodeRecord, is_authentic, read_farewell, read_record

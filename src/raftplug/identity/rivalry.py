@@ -12,7 +12,7 @@ from collections.abc import Callable
 from enum import StrEnum
 from typing import Final, NamedTuple
 
-from raftplug._base.constants import NEVER
+from raftplug.base.constants import NEVER
 from raftplug.identity import lineage
 from raftplug.identity.lineage import Side
 

@@ -14,11 +14,11 @@ from __future__ import annotations
 
 from typing import TypeVar
 
-from raftplug._util.exits import at_exit, cancel_at_exit
 from raftplug.client.client import Client
 from raftplug.client.connection import runner_of
 from raftplug.core import Future
 from raftplug.core.stop_signal import StopSignal
+from raftplug.runtime.exits import at_exit, cancel_at_exit
 
 __all__ = ["StopSignal", "at_exit", "cancel_at_exit", "finish_before_close", "is_closing"]
 

@@ -1,6 +1,6 @@
 """Hooks for forked children that, unlike those of `os.register_at_fork`, also run after a fork in C."""
 
-from raftplug._util.fork_gate import postponed
-from raftplug._util.forks import notice, on_fork
+from raftplug.runtime.fork_gate import postponed
+from raftplug.runtime.forks import notice, on_fork
 
 __all__ = ["notice", "on_fork", "postponed"]

@@ -23,13 +23,13 @@ import weakref
 from collections.abc import Callable, Iterable
 from typing import Any, Final
 
-from raftplug._util import forks, threads
 from raftplug.client.client import Client
 from raftplug.client.connection import runner_of
 from raftplug.core import Future
 from raftplug.errors import PermissionDenied, RaftplugError
 from raftplug.facade import Steps
 from raftplug.kit.closing import is_closing
+from raftplug.runtime import forks, threads
 
 __all__ = ["BELIEF", "Hold", "Keepalive", "Renew", "clock", "keepalive"]
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Any
 
-from raftplug._base.metering import nothing
+from raftplug.base.metering import nothing
 from raftplug.errors import RaftplugError
 from raftplug.problems import problems_in
 from raftplug.wire.overview import UNAVAILABLE

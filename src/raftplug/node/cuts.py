@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any
 
-from raftplug._base.ids import check_group, group_number
-from raftplug._base.operations import Cut
+from raftplug.base.ids import check_group, group_number
+from raftplug.base.operations import Cut
 from raftplug.errors import InvalidArgument, PermissionDenied
 from raftplug.wire.cut import Step
 from raftplug.wire.grant import Grant, Right

@@ -9,8 +9,8 @@ future, the group gets a new entry instead of a visit.
 import heapq
 from collections.abc import Callable
 
-from raftplug._base.constants import NEVER
-from raftplug._base.ids import Name
+from raftplug.base.constants import NEVER
+from raftplug.base.ids import Name
 from raftplug.core import _cy as cython
 
 

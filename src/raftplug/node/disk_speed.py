@@ -16,7 +16,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from raftplug._base.settings import Settings
+from raftplug.base.settings import Settings
 from raftplug.node.group_commit import IDLE
 from raftplug.problems import Problem
 

@@ -12,10 +12,10 @@ commit.  After a slow commit, the storage thread takes over so that heartbeats c
 from collections.abc import Callable
 from typing import Any, Final
 
-from raftplug._base.constants import FAST_US, NEVER
-from raftplug._base.ids import Name
-from raftplug._util.threads import Done, Executor
+from raftplug.base.constants import FAST_US, NEVER
+from raftplug.base.ids import Name
 from raftplug.core import _cy as cython
+from raftplug.runtime.threads import Done, Executor
 
 if not cython.compiled:
     from raftplug.core import Durations

@@ -23,20 +23,11 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raftplug import core as chosen_core
-from raftplug._base.constants import (
-    GREETING,
-    INCARNATIONS,
-    LEADER,
-    NEVER,
-    NO_GROUP,
-    NODE_HEARTBEAT,
-)
-from raftplug._base.ids import NO_CLUSTER, Id, is_client
-from raftplug._base.settings import Settings
-from raftplug._base.statuses import Status
-from raftplug._base.version import VERSION
-from raftplug._util.foreign import described, type_name
-from raftplug._util.threads import Done, Executor, Job
+from raftplug.base.constants import GREETING, INCARNATIONS, LEADER, NEVER, NO_GROUP, NODE_HEARTBEAT
+from raftplug.base.ids import NO_CLUSTER, Id, is_client
+from raftplug.base.settings import Settings
+from raftplug.base.statuses import Status
+from raftplug.base.version import VERSION
 from raftplug.core import Future
 from raftplug.errors import (
     DiskFull,
@@ -45,6 +36,7 @@ from raftplug.errors import (
     Removed,
     StorageFailed,
 )
+from raftplug.inspection.foreign import described, type_name
 from raftplug.node import offline
 from raftplug.node.archiving.archiver import Archiver
 from raftplug.node.assembly import Executors as Executors
@@ -69,6 +61,7 @@ from raftplug.replica.driver import Driver
 from raftplug.replica.environment import ignore
 from raftplug.replica.leader.full_disk import hand_over, wake_voters
 from raftplug.replica.members.cluster_identity import greeting
+from raftplug.runtime.threads import Done, Executor, Job
 from raftplug.storage.disk import DirectoryStorage
 from raftplug.storage.interface import Storage, Write
 from raftplug.transport.cluster import Cluster, problems_of, trust

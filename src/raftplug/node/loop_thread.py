@@ -25,9 +25,9 @@ import logging
 import threading
 from collections.abc import Callable
 
-from raftplug._util import forks, threads
-from raftplug._util.threads import REAL, Clock, Done, Job, Worker, here, outcome_of
 from raftplug.errors import Unavailable
+from raftplug.runtime import forks, threads
+from raftplug.runtime.threads import REAL, Clock, Done, Job, Worker, here, outcome_of
 
 _logger = logging.getLogger("raftplug")
 

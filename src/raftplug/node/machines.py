@@ -17,12 +17,12 @@ from pathlib import Path
 from typing import Any
 
 from raftplug import system
-from raftplug._base.ids import Id, listed
-from raftplug._machine import machine_factory
-from raftplug._machine.state_machine import abilities
-from raftplug._util.faults import located
-from raftplug._util.foreign import short
+from raftplug.base.ids import Id, listed
 from raftplug.errors import InvalidArgument
+from raftplug.inspection.faults import located
+from raftplug.inspection.foreign import short
+from raftplug.machine import machine_factory
+from raftplug.machine.state_machine import abilities
 from raftplug.plugins import Plugins
 from raftplug.storage import owner
 from raftplug.storage.directory import Directory

@@ -11,10 +11,10 @@ import logging
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from raftplug._base.constants import LEADER, NEVER
-from raftplug._util.foreign import log_raised
+from raftplug.base.constants import LEADER, NEVER
 from raftplug.codec import encode
 from raftplug.core import Future
+from raftplug.inspection.foreign import log_raised
 from raftplug.problems import coded
 from raftplug.replica.driver import Driver
 from raftplug.transport.cluster import Cluster, problems_of

@@ -9,7 +9,7 @@ Written in Cython's pure-Python mode; both cores run it.
 
 from typing import Any
 
-from raftplug._base.constants import NEVER
+from raftplug.base.constants import NEVER
 from raftplug.core import _cy as cython
 
 if not cython.compiled:

@@ -5,14 +5,14 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
-from raftplug._base.constants import NEVER
-from raftplug._base.ids import Id
-from raftplug._base.settings import Settings
-from raftplug._util.threads import Clock, Done, Executor, Job, Worker
+from raftplug.base.constants import NEVER
+from raftplug.base.ids import Id
+from raftplug.base.settings import Settings
 from raftplug.node.loop import NodeLoop
 from raftplug.node.loop_thread import LoopThread
 from raftplug.node.machines import Machines
 from raftplug.node.monitoring.events import Events
+from raftplug.runtime.threads import Clock, Done, Executor, Job, Worker
 from raftplug.storage.interface import Storage
 from raftplug.transport.cluster import Cluster
 

@@ -17,12 +17,12 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from typing import Any, Final
 
-from raftplug._base.ids import Id
-from raftplug._machine.failures import is_denial
-from raftplug._util.foreign import described
-from raftplug._util.threads import Clock, Done, Executor, Job
+from raftplug.base.ids import Id
 from raftplug.errors import MalformedMessage, StorageError, Unavailable
+from raftplug.inspection.foreign import described
+from raftplug.machine.failures import is_denial
 from raftplug.replica.driver import Driver
+from raftplug.runtime.threads import Clock, Done, Executor, Job
 from raftplug.storage.disk import DirectoryStorage
 from raftplug.storage.interface import StoredSnapshot
 from raftplug.storage.rows import without_remedy

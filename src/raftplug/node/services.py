@@ -21,14 +21,14 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from raftplug import reading, urls
-from raftplug._base.ids import listed
-from raftplug._util import forks, threads
-from raftplug._util.foreign import described, trace_of
-from raftplug._util.reporters import Reporter, collecting
+from raftplug.base.ids import listed
 from raftplug.errors import InvalidArgument
+from raftplug.inspection.foreign import described, trace_of
 from raftplug.node.machines import Machines
 from raftplug.plugins import Plugins, without_secrets
 from raftplug.problems import Problem
+from raftplug.runtime import forks, threads
+from raftplug.runtime.reporters import Reporter, collecting
 
 if TYPE_CHECKING:
     from raftplug.node.node import Node

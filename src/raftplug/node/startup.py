@@ -18,9 +18,7 @@ from typing import Final
 
 from raftplug import codec
 from raftplug import core as chosen_core
-from raftplug._base.ids import Id, listed
-from raftplug._util.reporters import Reporter
-from raftplug._util.threads import REAL, Worker
+from raftplug.base.ids import Id, listed
 from raftplug.errors import InvalidArgument, MachineFailed
 from raftplug.identity.verdicts import Join, Restart
 from raftplug.node.archiving.archiver import Archiver
@@ -40,6 +38,8 @@ from raftplug.node.start.startup_checks import StartupChecks, looks
 from raftplug.node.teardown import Teardown
 from raftplug.problems import Problem
 from raftplug.replica.apply.pace import used_by_thread
+from raftplug.runtime.reporters import Reporter
+from raftplug.runtime.threads import REAL, Worker
 from raftplug.storage.disk import DirectoryStorage
 from raftplug.storage.filesystem import path_of
 from raftplug.storage.interface import Storage

@@ -21,19 +21,19 @@ import logging
 from collections.abc import Callable
 from typing import Any, Final
 
-from raftplug._base.constants import HIGHEST
-from raftplug._base.ids import listed
-from raftplug._base.operations import CloseSession
-from raftplug._util import threads
-from raftplug._util.foreign import can_trace, described, message_of, notes_of, type_name
-from raftplug._util.threads import Worker
+from raftplug.base.constants import HIGHEST
+from raftplug.base.ids import listed
+from raftplug.base.operations import CloseSession
 from raftplug.core import Future
 from raftplug.errors import InvariantViolated, RaftplugError
+from raftplug.inspection.foreign import can_trace, described, message_of, notes_of, type_name
 from raftplug.node.loop import NodeLoop
 from raftplug.node.loop_thread import LoopThread
 from raftplug.node.runtime import Runtime
 from raftplug.node.shutdown import LIMIT_US, REPORT_US, Shutdown
 from raftplug.replica.driver import Driver
+from raftplug.runtime import threads
+from raftplug.runtime.threads import Worker
 from raftplug.storage.interface import Storage
 
 _logger = logging.getLogger("raftplug")

@@ -11,8 +11,8 @@ from typing import Any, Final
 import pluggy
 
 from raftplug import hooks
-from raftplug._util.foreign import short, type_name
 from raftplug.errors import InvalidArgument
+from raftplug.inspection.foreign import short, type_name
 
 MACHINES: Final = "raftplug_state_machines"
 CLUSTERS: Final = "raftplug_clusters"

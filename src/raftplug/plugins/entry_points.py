@@ -13,8 +13,8 @@ from importlib import metadata
 from pathlib import Path
 
 from raftplug import hooks
-from raftplug._util.foreign import described, is_interrupt, short, type_name
 from raftplug.errors import InvalidArgument
+from raftplug.inspection.foreign import described, is_interrupt, short, type_name
 from raftplug.plugins.checks import name_of
 
 Report = Callable[[str, str | None, BaseException], None]

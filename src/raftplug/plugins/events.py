@@ -9,11 +9,11 @@ from typing import Any
 import pluggy
 
 from raftplug import hooks
-from raftplug._util.foreign import described, is_interrupt, log_raised
-from raftplug._util.reserved_stdout import plugin_call
-from raftplug._util.signatures import signature_of
+from raftplug.inspection.foreign import described, is_interrupt, log_raised
+from raftplug.inspection.signatures import signature_of
 from raftplug.plugins.checks import EVENTS
 from raftplug.plugins.manager import Manager, Record
+from raftplug.runtime.reserved_stdout import plugin_call
 
 _logger = logging.getLogger("raftplug.plugins")
 

@@ -14,9 +14,9 @@ from typing import Any
 import pluggy
 
 from raftplug import hooks
-from raftplug._util.faults import located
-from raftplug._util.foreign import is_interrupt
 from raftplug.errors import InvalidArgument
+from raftplug.inspection.faults import located
+from raftplug.inspection.foreign import is_interrupt
 from raftplug.plugins.checks import EVENTS, check_hooks, name_of
 
 _logger = logging.getLogger("raftplug.plugins")

@@ -9,12 +9,12 @@ from typing import Any, Final
 from urllib.parse import unquote
 
 from raftplug import hooks, urls
-from raftplug._base.settings import Settings
-from raftplug._util.faults import located
-from raftplug._util.foreign import is_interrupt, trace_of, type_name
-from raftplug._util.reserved_stdout import plugin_call
+from raftplug.base.settings import Settings
 from raftplug.errors import InvalidArgument, RaftplugError, TransportError
+from raftplug.inspection.faults import located
+from raftplug.inspection.foreign import is_interrupt, trace_of, type_name
 from raftplug.plugins.manager import Record
+from raftplug.runtime.reserved_stdout import plugin_call
 from raftplug.transport.message_size import room_in_messages
 
 _TELLING: Final = 4  # A secret shorter than this is redacted only where it appears as a whole word.

@@ -12,8 +12,8 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Sequence
 
-from raftplug._base.constants import DISPLACED, GREETING, NO_GROUP
-from raftplug._base.ids import Id, incarnation
+from raftplug.base.constants import DISPLACED, GREETING, NO_GROUP
+from raftplug.base.ids import Id, incarnation
 from raftplug.errors import WrongDirectory
 from raftplug.wire.frames import Frame, Sender
 

@@ -16,14 +16,14 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING
 
-from raftplug._base.constants import NEVER
-from raftplug._base.statuses import Status
-from raftplug._machine.failures import damage_in, is_denial
-from raftplug._util.foreign import described
-from raftplug._util.threads import run_here
+from raftplug.base.constants import NEVER
+from raftplug.base.statuses import Status
 from raftplug.errors import Unavailable
+from raftplug.inspection.foreign import described
+from raftplug.machine.failures import damage_in, is_denial
 from raftplug.replica.environment import Context
 from raftplug.replica.snapshots.install import Installer
+from raftplug.runtime.threads import run_here
 
 if TYPE_CHECKING:
     from raftplug.core import Applier, MachineJob

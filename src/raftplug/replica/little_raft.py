@@ -22,13 +22,13 @@ from typing import Any
 
 from raftplug import codec
 from raftplug import core as chosen_core
-from raftplug._base.constants import LEADER, REPLY, REQUEST
-from raftplug._base.ids import Id, check_id, check_ids, group_number, names_digest
-from raftplug._base.settings import MOST, Settings
-from raftplug._machine.adapters import driven
-from raftplug._util.foreign import described, is_interrupt, short, type_name
 from raftplug.arguments import finite, whole
+from raftplug.base.constants import LEADER, REPLY, REQUEST
+from raftplug.base.ids import Id, check_id, check_ids, group_number, names_digest
+from raftplug.base.settings import MOST, Settings
 from raftplug.errors import InvalidArgument, InvalidTransition, MachineFailed, MalformedMessage, Overloaded
+from raftplug.inspection.foreign import described, is_interrupt, short, type_name
+from raftplug.machine.adapters import driven
 from raftplug.replica.acquaintances import Acquaintances
 from raftplug.replica.assembly import make_driver
 from raftplug.replica.environment import Environment, NodeView

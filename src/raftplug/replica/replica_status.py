@@ -3,7 +3,7 @@
 Many conditions can restrict a replica: it is replaying its log, its state differs from the leader's, its disk is full,
 it is a witness.  Several may hold at the same time, and each is detected by a different part of the replica.  To keep
 the parts independent, each sets its `Status` here, and checks a permission such as `may_apply`.  A replica may do only
-what all its statuses permit; the table is in `_base/statuses.py`.
+what all its statuses permit; the table is in `base/statuses.py`.
 
 Permissions are read for every request and change rarely, so they are cached as flags.
 """
@@ -12,8 +12,8 @@ from collections.abc import Callable
 from functools import cache
 from typing import Any
 
-from raftplug._base.constants import STALE
-from raftplug._base.statuses import FIRST_STATUSES, May, Status, permissions_of, statuses_after
+from raftplug.base.constants import STALE
+from raftplug.base.statuses import FIRST_STATUSES, May, Status, permissions_of, statuses_after
 from raftplug.core import _cy as cython
 from raftplug.errors import RaftplugError, Unavailable
 

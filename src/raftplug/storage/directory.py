@@ -17,8 +17,8 @@ from collections.abc import Iterable
 from typing import Final
 
 from raftplug import system
-from raftplug._util.forks import follow
 from raftplug.errors import DirectoryInUse
+from raftplug.runtime.forks import follow
 from raftplug.storage import owner
 from raftplug.storage.filesystem import create, exists, missing, names_in, read_hint, remove_empty, sync
 from raftplug.storage.modes import try_chmod, warn_if_readable

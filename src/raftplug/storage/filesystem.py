@@ -12,9 +12,9 @@ from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
 from raftplug import system
-from raftplug._util.disks import UNLIMITED, free_bytes
-from raftplug._util.foreign import is_interrupt
 from raftplug.errors import DiskFull, InvalidArgument, StorageError, StorageFailed
+from raftplug.inspection.foreign import is_interrupt
+from raftplug.runtime.disks import UNLIMITED, free_bytes
 from raftplug.storage import owner
 from raftplug.storage.inodes import NONE_LEFT, Inodes
 from raftplug.storage.modes import try_chmod

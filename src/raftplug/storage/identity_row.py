@@ -14,8 +14,8 @@ from typing import Any, Final
 
 import msgpack
 
-from raftplug._base.constants import LIMIT
-from raftplug._base.ids import as_known, cluster_id_of
+from raftplug.base.constants import LIMIT
+from raftplug.base.ids import as_known, cluster_id_of
 from raftplug.errors import Corrupt, WrongDirectory
 from raftplug.storage.interface import Identity, PeerIncarnation
 from raftplug.storage.row_format import corrupt, read_sealed, sealed, unpack_fields

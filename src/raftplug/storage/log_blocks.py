@@ -14,7 +14,7 @@ from typing import Final
 from zlib import crc32
 
 from raftplug import core
-from raftplug._base.constants import ENTRY_HEADER_BYTES
+from raftplug.base.constants import ENTRY_HEADER_BYTES
 from raftplug.errors import MalformedMessage
 from raftplug.storage.interface import StoredGroup
 from raftplug.storage.row_format import State

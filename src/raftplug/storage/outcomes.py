@@ -27,8 +27,8 @@ from zlib import crc32
 
 import msgpack
 
-from raftplug._base.constants import CLAIM
-from raftplug._base.ids import group_number
+from raftplug.base.constants import CLAIM
+from raftplug.base.ids import group_number
 from raftplug.core import _cy as cython
 
 if not cython.compiled:

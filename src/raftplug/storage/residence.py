@@ -12,7 +12,7 @@ from typing import Final
 
 from raftplug.storage.directory import RESIDENCE_NAME
 from raftplug.storage.filesystem import create, read_hint
-from raftplug.storage.opening import FILE_NAME
+from raftplug.storage.journal.opening import FILE_NAME
 from raftplug.storage.owner import opened
 from raftplug.storage.place import was_in_use
 from raftplug.system import sync_all

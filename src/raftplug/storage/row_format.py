@@ -33,7 +33,7 @@ from zlib import crc32
 import msgpack
 
 from raftplug import core
-from raftplug._base.constants import LIMIT
+from raftplug.base.constants import LIMIT
 from raftplug.errors import Corrupt
 from raftplug.storage.interface import Discarded, Incoming, Repair, StoredSnapshot
 from raftplug.storage.rows import REPLACE, Put, Transactional

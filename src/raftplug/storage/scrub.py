@@ -16,16 +16,16 @@ from collections.abc import Callable, Generator, Iterator
 from functools import partial
 from typing import Final
 
-from raftplug._machine.failures import is_denial
 from raftplug.errors import Corrupt
+from raftplug.machine.failures import is_denial
 from raftplug.storage import snapshot_format
 from raftplug.storage.directory import SCRUBBED_NAME
 from raftplug.storage.disk import DirectoryStorage
 from raftplug.storage.filesystem import create, read_hint
 from raftplug.storage.interface import Storage, StoredSnapshot
-from raftplug.storage.opening import FILE_NAME, FORMAT, name_of
+from raftplug.storage.journal.opening import FILE_NAME, FORMAT, name_of
+from raftplug.storage.journal.segment import Header, decode_header, records
 from raftplug.storage.owner import opened
-from raftplug.storage.segment import Header, decode_header, records
 from raftplug.system import read_uncached
 
 _TIME_DIGITS: Final = 15  # The width is fixed, so that rewriting the time needs no free space.

@@ -20,10 +20,10 @@ from struct import Struct
 from typing import Any, Final
 
 from raftplug import codec
-from raftplug._base.constants import HIGHEST
-from raftplug._util.foreign import type_name
+from raftplug.base.constants import HIGHEST
 from raftplug.core import Sessions
 from raftplug.errors import MalformedMessage
+from raftplug.inspection.foreign import type_name
 from raftplug.storage.interface import CHECKED, Piece, StoredSnapshot
 from raftplug.storage.interface import PLAIN as PLAIN
 from raftplug.storage.interface import STREAM as STREAM

@@ -12,8 +12,8 @@ from __future__ import annotations
 from struct import Struct
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from raftplug._base.constants import NEVER
-from raftplug._base.ids import Id
+from raftplug.base.constants import NEVER
+from raftplug.base.ids import Id
 from raftplug.core import bulk_crc32
 from raftplug.errors import MalformedMessage
 from raftplug.storage.interface import Piece, StoredSnapshot

@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 from raftplug.errors import StorageFailed
 from raftplug.storage.directory import Directory, identity_of
 from raftplug.storage.filesystem import os_error
-from raftplug.storage.opening import FILE_NAME
+from raftplug.storage.journal.opening import FILE_NAME
 
 _REMEDY: Final = (
     "stop that process, move back what it has moved, but no older copy, and restart the node, "

@@ -13,7 +13,7 @@ from bisect import bisect_right
 from functools import partial
 from typing import Final
 
-from raftplug._base.constants import LIMIT
+from raftplug.base.constants import LIMIT
 from raftplug.errors import InvariantViolated
 from raftplug.storage import row_format
 from raftplug.storage.interface import NO_OTHERS, OTHERS, StoredSnapshot, Write

@@ -8,10 +8,10 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from raftplug._base.constants import ROLE_NAMES
+from raftplug.base.constants import ROLE_NAMES
 
 if TYPE_CHECKING:
-    from raftplug._base.ids import Id
+    from raftplug.base.ids import Id
     from raftplug.core import Raft
     from raftplug.node.loop import NodeLoop
 

@@ -25,8 +25,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from raftplug._base.constants import NEVER
-from raftplug._util.threads import Clock, here
+from raftplug.base.constants import NEVER
+from raftplug.runtime.threads import Clock, here
 
 _logger = logging.getLogger("raftplug")
 # The virtual cost of a thread switch.  It makes time pass even for threads that are always ready.

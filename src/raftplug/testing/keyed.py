@@ -11,14 +11,14 @@ from pathlib import Path
 from typing import Any, TypeVar, cast
 
 from raftplug import codec
-from raftplug._machine.failures import describe, portable, stops_call
-from raftplug._machine.state_machine import Wait
-from raftplug._util.foreign import text_of, type_name
 from raftplug.classes import calls, local
 from raftplug.classes.base import Replicated
 from raftplug.classes.calling import keyed_proxies, workers
 from raftplug.classes.keyed.machine import keyed
 from raftplug.errors import QueryFailed, TransitionFailed
+from raftplug.inspection.foreign import text_of, type_name
+from raftplug.machine.failures import describe, portable, stops_call
+from raftplug.machine.state_machine import Wait
 
 R = TypeVar("R", bound=Replicated)
 

@@ -11,11 +11,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from raftplug import system
-from raftplug._base.ids import Id, names_digest
-from raftplug._base.settings import Settings
-from raftplug._machine.machine_factory import for_node
+from raftplug.base.ids import Id, names_digest
+from raftplug.base.settings import Settings
 from raftplug.client.client import Client
 from raftplug.errors import InvalidArgument
+from raftplug.machine.machine_factory import for_node
 from raftplug.node.loop import NodeLoop
 from raftplug.node.loop_thread import LoopThread
 from raftplug.node.node import Node

@@ -15,10 +15,10 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any, Final, Self
 
-from raftplug._util.launcher import Launcher, Stop
 from raftplug.arguments import refuse_one_value
 from raftplug.client.client import Client
 from raftplug.errors import InvalidArgument
+from raftplug.runtime.launcher import Launcher, Stop
 from raftplug.testing._descriptions import describe_status, with_replicas
 from raftplug.transport.embedded_server import EmbeddedServer
 

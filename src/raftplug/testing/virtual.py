@@ -11,12 +11,12 @@ from collections.abc import Callable, Coroutine, Generator, Mapping
 from datetime import timedelta
 from typing import Any, TypeVar, cast
 
-from raftplug._base.ids import Id
-from raftplug._base.settings import Settings, settings_of
-from raftplug._util.threads import here
 from raftplug.arguments import LONGEST_S, seconds
+from raftplug.base.ids import Id
+from raftplug.base.settings import Settings, settings_of
 from raftplug.core import Future
 from raftplug.errors import InvalidArgument
+from raftplug.runtime.threads import here
 from raftplug.testing._descriptions import describe_condition, describe_loops, with_replicas
 from raftplug.testing.clock import VirtualClock
 from raftplug.testing.nodes import ThreeNodes

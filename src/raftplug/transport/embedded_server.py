@@ -24,10 +24,10 @@ from pathlib import Path
 from typing import Final
 
 from raftplug import urls
-from raftplug._util.foreign import short, type_name
-from raftplug._util.forks import OfOneProcess, follow
-from raftplug._util.launcher import Launcher, Stop
 from raftplug.errors import InvalidArgument, TransportError
+from raftplug.inspection.foreign import short, type_name
+from raftplug.runtime.forks import OfOneProcess, follow
+from raftplug.runtime.launcher import Launcher, Stop
 
 __all__ = ["EmbeddedServer", "NoRealServer"]
 

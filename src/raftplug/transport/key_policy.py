@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from raftplug import urls
-from raftplug._util.imports import import_thread_pool
 from raftplug.errors import InvalidArgument
+from raftplug.runtime.imports import import_thread_pool
 from raftplug.wire.cluster_key import HINT, VARIABLE, Key
 
 

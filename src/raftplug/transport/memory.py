@@ -12,9 +12,9 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, ClassVar, Final
 
-from raftplug._base.ids import Id, is_client
-from raftplug._util.threads import REAL, Clock
+from raftplug.base.ids import Id, is_client
 from raftplug.errors import InvalidArgument
+from raftplug.runtime.threads import REAL, Clock
 from raftplug.transport.cluster import Cluster
 
 _INBOX_MESSAGES: Final = 65_536

@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from raftplug._base.constants import LARGEST_MESSAGE, MESSAGE_OVERHEAD
-from raftplug._base.settings import Settings
+from raftplug.base.constants import LARGEST_MESSAGE, MESSAGE_OVERHEAD
+from raftplug.base.settings import Settings
 from raftplug.errors import InvalidArgument
 from raftplug.transport.cluster import Cluster
 

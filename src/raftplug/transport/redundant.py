@@ -19,11 +19,11 @@ from functools import partial
 from typing import Any, Final
 
 from raftplug import core, system
-from raftplug._base.constants import TEND_S
-from raftplug._base.ids import Id
-from raftplug._util.forks import follow
+from raftplug.base.constants import TEND_S
+from raftplug.base.ids import Id
 from raftplug.errors import TransportError
 from raftplug.problems import Problem, coded
+from raftplug.runtime.forks import follow
 from raftplug.transport.cluster import POLL_S, Cluster, with_defaults
 
 # Duplicates are filtered among at least this many recent messages.  A later duplicate may reach the node or client,

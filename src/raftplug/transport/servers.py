@@ -10,8 +10,8 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final, TypeAlias, Union
 
 from raftplug import urls
-from raftplug._util.foreign import type_name
 from raftplug.errors import InvalidArgument
+from raftplug.inspection.foreign import type_name
 from raftplug.transport.cluster import Cluster
 
 if TYPE_CHECKING:

@@ -16,9 +16,9 @@ from functools import cache
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from raftplug import codec
-from raftplug._machine.failures import FIELDS
-from raftplug._util.foreign import short
 from raftplug.errors import _FAILED_CALL, InvalidTransition, QueryFailed, RaftplugError, TransitionFailed
+from raftplug.inspection.foreign import short
+from raftplug.machine.failures import FIELDS
 from raftplug.outcomes import set_executed, was_executed
 from raftplug.typed.kinds import unassigned_fields
 from raftplug.typed.shapes import Unannounced, shape_of

@@ -17,10 +17,10 @@ from functools import lru_cache, partial
 from importlib import import_module
 from typing import Any, Final, Generic, TypeVar
 
-from raftplug._machine.failures import bad_time_in, portable, stops_call
-from raftplug._util.foreign import SECRET, described, is_interrupt, type_name
 from raftplug.arguments import refuse_one_value
 from raftplug.errors import InvalidArgument, InvalidTransition
+from raftplug.inspection.foreign import SECRET, described, is_interrupt, type_name
+from raftplug.machine.failures import bad_time_in, portable, stops_call
 from raftplug.typed.kinds import is_value_class
 from raftplug.typed.scalars import SCALARS
 from raftplug.typed.shapes import VALUE, shape_of

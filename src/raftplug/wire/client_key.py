@@ -14,8 +14,8 @@ from dataclasses import dataclass, field
 from hashlib import blake2b
 from typing import Final
 
-from raftplug._base.constants import GRANT_MAGIC
-from raftplug._base.ids import CLIENT_MARK, GRANTED_MARK
+from raftplug.base.constants import GRANT_MAGIC
+from raftplug.base.ids import CLIENT_MARK, GRANTED_MARK
 from raftplug.errors import InvalidArgument
 from raftplug.wire.grant import Grant
 from raftplug.wire.key import Key, cipher_for

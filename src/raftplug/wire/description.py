@@ -13,9 +13,9 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raftplug import codec
-from raftplug._base.ids import check_cluster_name
-from raftplug._util.foreign import short_name
+from raftplug.base.ids import check_cluster_name
 from raftplug.errors import MalformedMessage
+from raftplug.inspection.foreign import short_name
 
 if TYPE_CHECKING:
     from raftplug.core import Configuration

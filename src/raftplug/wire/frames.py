@@ -20,8 +20,8 @@ from typing import Final, NamedTuple
 import msgpack
 
 from raftplug import core
-from raftplug._base.constants import LIMIT, MAC_BYTES
-from raftplug._base.ids import Id
+from raftplug.base.constants import LIMIT, MAC_BYTES
+from raftplug.base.ids import Id
 from raftplug.core import Sender as Sender
 from raftplug.errors import MalformedMessage
 from raftplug.wire.cluster_key import Key

@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from struct import Struct
 from typing import Any, Final
 
-from raftplug._base.constants import LIMIT, NO_MAC
+from raftplug.base.constants import LIMIT, NO_MAC
 from raftplug.core import error_texts as refusals
 from raftplug.errors import MalformedMessage
 

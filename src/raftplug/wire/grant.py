@@ -9,7 +9,7 @@ import re
 from enum import StrEnum
 from typing import Final
 
-from raftplug._base.ids import group_number
+from raftplug.base.ids import group_number
 from raftplug.errors import InvalidArgument
 
 NAME: Final = r"[A-Za-z0-9._-]{1,64}"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, TypedDict
 
-from raftplug._base.ids import listed
+from raftplug.base.ids import listed
 from raftplug.wire.cluster_key import Key
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
-from raftplug._base.ids import Id
+from raftplug.base.ids import Id
 
 _RENEW_US: Final = 30_000_000
 _LASTS_US: Final = 3 * _RENEW_US

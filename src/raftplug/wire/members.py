@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from raftplug._base.ids import Id
+from raftplug.base.ids import Id
 
 
 class Members(NamedTuple):

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping
 from typing import Final
 
-from raftplug._base.ids import Id
+from raftplug.base.ids import Id
 from raftplug.problems import Problem
 
 OF_DISK: Final = ("disk_full", "disk_stuck", "disk_read_only")

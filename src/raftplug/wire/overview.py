@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
 
-from raftplug._base.ids import Id
+from raftplug.base.ids import Id
 
 MOST_ROWS: Final = 100
 MOST_PROBLEMS: Final = 3  # Per row.

@@ -10,7 +10,7 @@ from functools import lru_cache
 from hashlib import blake2b
 from typing import TYPE_CHECKING
 
-from raftplug._util.fork_gate import postponed
+from raftplug.runtime.fork_gate import postponed
 from raftplug.wire.key import Key
 
 if TYPE_CHECKING:

@@ -18,8 +18,8 @@ from typing import Final, NamedTuple, Protocol
 
 import msgpack
 
-from raftplug._base.constants import IN_LINE_TIMEOUTS, LIMIT, REFUSED_OVERLOADED, UNKNOWN
-from raftplug._base.ids import Id
+from raftplug.base.constants import IN_LINE_TIMEOUTS, LIMIT, REFUSED_OVERLOADED, UNKNOWN
+from raftplug.base.ids import Id
 
 _KEPT_FLIGHTS: Final = 6  # The memory for waiting responses, as a multiple of the bytes allowed in flight.
 _MAX_REPLIES: Final = 100_000

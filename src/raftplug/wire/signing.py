@@ -9,7 +9,7 @@ from hashlib import blake2b
 from hmac import compare_digest
 from typing import Any, Final
 
-from raftplug._base.constants import FRAME_PURPOSE, MAC_BYTES, NO_MAC
+from raftplug.base.constants import FRAME_PURPOSE, MAC_BYTES, NO_MAC
 from raftplug.core import _cy as cython
 from raftplug.errors import MalformedMessage
 from raftplug.wire.framing import FRAME_BEGINNING, SHORTEST_FRAME

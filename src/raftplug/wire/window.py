@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from raftplug._base.constants import NEVER
+from raftplug.base.constants import NEVER
 
 LEAST_BYTES: Final = 4 << 10
 _GROWTH: Final = 4

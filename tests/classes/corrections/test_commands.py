@@ -14,9 +14,9 @@ import raftplug
 from raftplug import logged
 from raftplug.classes import calls
 from raftplug.cli import main, options
-from raftplug.cli.log import _shown_transition
-from raftplug.cli.objects import confirmation, timers
-from raftplug.client import corrections
+from raftplug.cli.commands.log import _shown_transition
+from raftplug.cli.commands.objects import confirmation, timers
+from raftplug.client.objects import corrections
 from raftplug.errors import OutcomeUnknown
 from raftplug.testing import ThreeNodes
 from support import processes
@@ -116,7 +116,7 @@ def test_objects_set_changes_the_object_only_if_confirmed_and_its_revision_is_cu
     refused(group.set('{"cents": 5}', "--yes", "--revision", tried["revision"]), 1, "has changed")
 
     monkeypatch.setattr(confirmation, "can_ask", lambda: True)
-    monkeypatch.setattr("raftplug.cli.objects.set.can_ask", lambda: True)
+    monkeypatch.setattr("raftplug.cli.commands.objects.set.can_ask", lambda: True)
     words = ["objects", "set", "--redis", REFUSED_URL, *group.key, '{"cents": 5, "token": "new"}', "--reason", "why"]
     assert CliRunner().invoke(main, words, input="n\n").exit_code == 1
     assert group.account.balance() == 2

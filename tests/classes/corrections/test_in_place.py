@@ -10,12 +10,12 @@ from pydantic import BaseModel, field_validator
 
 import raftplug
 from raftplug import errors, logged
-from raftplug._machine.adapters import MigrationFailed
 from raftplug.classes import calls
 from raftplug.classes.corrections.execution import ObjectChanged
 from raftplug.classes.keyed import sweep
 from raftplug.classes.stored.json_forms import plain_to_json
 from raftplug.cli.output import as_json
+from raftplug.machine.adapters import MigrationFailed
 from support.carts import Cart, Cart2, Driven
 
 BERLIN = ZoneInfo("Europe/Berlin")

@@ -6,8 +6,8 @@ from dataclasses import dataclass, field
 import pytest
 
 import raftplug
-from raftplug._machine.adapters import MigrationFailed
 from raftplug.errors import InvalidTransition
+from raftplug.machine.adapters import MigrationFailed
 from support.carts import Driven
 
 CONTAINERS = {"dict": dict.fromkeys, "set": set, "frozenset": frozenset}

@@ -8,7 +8,7 @@ import pytest
 
 import raftplug
 from raftplug import logged
-from raftplug._machine.adapters import MigrationFailed
+from raftplug.machine.adapters import MigrationFailed
 from support.carts import Driven
 
 

@@ -12,7 +12,7 @@ import pytest
 
 import raftplug
 from raftplug import errors
-from raftplug._machine.adapters import MigrationFailed
+from raftplug.machine.adapters import MigrationFailed
 from raftplug.testing import VirtualCluster
 from support.carts import Driven
 from support.edited_wallets import RECORDS, Group, class_in, lazy, migrate, rows, wallet

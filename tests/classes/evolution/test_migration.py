@@ -18,11 +18,11 @@ import pytest
 
 import raftplug
 from raftplug import errors, logged
-from raftplug._machine.adapters import MigrationFailed, driven
-from raftplug._machine.apply_context import ApplyContext, Tick
-from raftplug._machine.state_machine import Snapshot
 from raftplug.classes.evolution.additions import is_pure
 from raftplug.classes.tracking.carried import reached
+from raftplug.machine.adapters import MigrationFailed, driven
+from raftplug.machine.apply_context import ApplyContext, Tick
+from raftplug.machine.state_machine import Snapshot
 from raftplug.testing import advance
 from support import plain_classes
 from support.plain_classes import CLASSES, Color, Item, Plain, Point, graph

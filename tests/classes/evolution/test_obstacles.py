@@ -5,8 +5,8 @@ import sys
 import pytest
 
 from raftplug import errors
-from raftplug._machine.adapters import MigrationFailed
 from raftplug.classes.stored.contents import Contents
+from raftplug.machine.adapters import MigrationFailed
 from support.edited_wallets import RECORDS, Group, class_in, migrate, rows, wallet
 
 

@@ -3,8 +3,8 @@
 import pytest
 
 import raftplug
-from raftplug.client import corrections
-from raftplug.client.export import show_object
+from raftplug.client.objects import corrections
+from raftplug.client.objects.export import show_object
 from raftplug.testing import VirtualCluster
 
 

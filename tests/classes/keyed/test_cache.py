@@ -4,9 +4,9 @@ from unittest.mock import Mock
 
 import pytest
 
-from raftplug._util import overhead
 from raftplug.classes.keyed.cache import Cache, Loaded
 from raftplug.classes.tracking import collector
+from raftplug.runtime import overhead
 from support.carts import Cart, Driven
 
 

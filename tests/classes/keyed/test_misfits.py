@@ -9,11 +9,11 @@ import pytest
 
 import raftplug
 from raftplug import errors, logged
-from raftplug._machine.adapters import MigrationFailed
 from raftplug.classes import calls
 from raftplug.classes.evolution.migration_steps import EMPTY, MigrationSteps
 from raftplug.classes.keyed.edit_check import EditCheck
 from raftplug.classes.store.store import FILE
+from raftplug.machine.adapters import MigrationFailed
 from support.carts import Driven
 
 

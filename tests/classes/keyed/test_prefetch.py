@@ -5,11 +5,11 @@ from random import Random
 import pytest
 
 from raftplug import codec
-from raftplug._base.constants import SESSION_OPEN, TICK, TRANSITION
-from raftplug._machine.apply_context import Tick
+from raftplug.base.constants import SESSION_OPEN, TICK, TRANSITION
 from raftplug.classes import calls
 from raftplug.core import encode_open
 from raftplug.errors import StateDamaged
+from raftplug.machine.apply_context import Tick
 from support.carts import Cart, Driven
 from support.machines import FOREVER, applier, once, plainly
 

@@ -8,10 +8,10 @@ import pytest
 
 import raftplug
 from raftplug import codec, errors
-from raftplug._machine.adapters import attached
-from raftplug._old_data.schema_entries import split_description
 from raftplug.classes import calls
 from raftplug.classes.evolution.schemas import ClassSchema
+from raftplug.machine.adapters import attached
+from raftplug.old_data.schema_entries import split_description
 from raftplug.testing import VirtualCluster
 from raftplug.typed.earlier import tolerant
 from raftplug.typed.exceptions import as_declared

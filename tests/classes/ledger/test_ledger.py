@@ -9,8 +9,8 @@ import raftplug
 from raftplug import errors, logged
 from raftplug.classes import calls
 from raftplug.gauges import read_gauges
-from raftplug.rehearsal.replica import groups_in
-from raftplug.rehearsal.steps import rehearse
+from raftplug.offline.rehearsal.replica import groups_in
+from raftplug.offline.rehearsal.steps import rehearse
 from raftplug.testing import VirtualCluster, emitted
 from support.carts import Cart, Driven, Empty, Line
 

@@ -9,7 +9,7 @@ import pytest
 
 import raftplug
 from raftplug import errors
-from raftplug._machine.adapters import driven
+from raftplug.machine.adapters import driven
 
 
 @dataclass

@@ -9,8 +9,8 @@ import pytest
 
 import raftplug
 from raftplug import Replicated, logged
-from raftplug._machine.code_walk import members_of
 from raftplug.errors import InvalidArgument, UnsafeCode
+from raftplug.machine.code_walk import members_of
 from raftplug.testing import advance
 from support.carts import Driven
 

@@ -19,10 +19,10 @@ import pytest
 
 import raftplug
 from raftplug import errors
-from raftplug._machine.adapters import driven
 from raftplug.classes.definition import definition_of
 from raftplug.classes.names import frozen_constants
 from raftplug.classes.tracking.sharing import containers_in
+from raftplug.machine.adapters import driven
 from support.plain_classes import restored, snapshot_of
 from support.statements import VALUES, Tracked, played, state, statement
 

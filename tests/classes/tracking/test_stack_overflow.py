@@ -13,8 +13,8 @@ import pytest
 
 import raftplug
 from raftplug import heaps, logged
-from raftplug._machine.adapters import driven
 from raftplug.classes.tracking import containers
+from raftplug.machine.adapters import driven
 from support.plain_classes import Item, Model, Slotted, snapshot_of
 
 

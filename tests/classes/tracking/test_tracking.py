@@ -25,10 +25,10 @@ from hypothesis import strategies as st
 
 import raftplug
 from raftplug import errors, heaps
-from raftplug._base.protocol import NO_MACHINE_VERSION
-from raftplug._machine.adapters import attached, driven
+from raftplug.base.protocol import NO_MACHINE_VERSION
 from raftplug.classes import atomic
 from raftplug.classes.tracking import collector
+from raftplug.machine.adapters import attached, driven
 from support.cores import running
 from support.plain_classes import Color, Item, Model, Pair, Point, Right, Slotted, restored, snapshot_of
 from support.statements import (

@@ -13,12 +13,12 @@ import threading
 import pytest
 
 from raftplug import Settings, Wait, codec
-from raftplug._base.constants import STALE
-from raftplug._util import stacks
-from raftplug._util.threads import outcome_of
-from raftplug.client.status import merge_status
+from raftplug.base.constants import STALE
+from raftplug.client.status.merge import merge_status
 from raftplug.core import Future
+from raftplug.node.monitoring import stacks
 from raftplug.problems import CODES, Problem
+from raftplug.runtime.threads import outcome_of
 from raftplug.wire.obstacle import remedied
 from support.world import GROUP, IDS, Counter, World
 

@@ -12,11 +12,11 @@ from pathlib import Path
 import pytest
 
 from raftplug import Node, Settings
-from raftplug._util.expiry import expiries
 from raftplug.client.backup import Archive
-from raftplug.client.status import merge_status
+from raftplug.client.status.merge import merge_status
 from raftplug.kit.listener import reload_all
 from raftplug.problems import CODES, Problem, fitted, problems_in
+from raftplug.transport.certificates import expiries
 from support.deployment import IDS, Deployment, Ledger
 from support.ports import free_ports
 from support.waiting import wait_until

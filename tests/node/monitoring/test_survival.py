@@ -3,8 +3,8 @@
 import pytest
 
 from raftplug import Client
-from raftplug.cli.status import headline
-from raftplug.client.status import has_quorum, merge_status
+from raftplug.cli.commands.status import headline
+from raftplug.client.status.merge import has_quorum, merge_status
 from raftplug.errors import DiskFull
 from raftplug.problems import Problem, columns, problems_in
 from raftplug.wire.obstacle import failures_survived

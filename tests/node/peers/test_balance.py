@@ -4,7 +4,7 @@ from collections import Counter
 
 import pytest
 
-from raftplug._base.settings import Settings
+from raftplug.base.settings import Settings
 from support.deployment import IDS, Deployment, Ledger
 
 GROUPS = {f"g{number}": Ledger for number in range(15)}

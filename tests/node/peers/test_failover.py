@@ -4,8 +4,8 @@ import random
 
 import pytest
 
-from raftplug._base.constants import FOLLOWER
-from raftplug._base.settings import Settings
+from raftplug.base.constants import FOLLOWER
+from raftplug.base.settings import Settings
 from raftplug.problems import problems_in
 from support.world import GROUP, IDS, World
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftplug._base.settings import Settings
+from raftplug.base.settings import Settings
 from support.world import GROUP, IDS, World
 
 ADD = {"add": 1}

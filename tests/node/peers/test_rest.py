@@ -9,8 +9,8 @@ import random
 import pytest
 
 from raftplug import codec
-from raftplug._base.settings import Settings
-from raftplug._machine.state_machine import Wait
+from raftplug.base.settings import Settings
+from raftplug.machine.state_machine import Wait
 from raftplug.transport.memory import MemoryCluster
 from support.world import IDS, Counter, World
 

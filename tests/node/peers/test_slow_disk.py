@@ -4,7 +4,7 @@ import itertools
 
 import pytest
 
-from raftplug._base.settings import Settings
+from raftplug.base.settings import Settings
 from raftplug.transport.memory import MemoryCluster
 from support.cores import other_core_is_slow
 from support.world import IDS, World

@@ -6,9 +6,9 @@ The fixture `three` runs group a on three nodes; `both` runs groups a and b.
 import pytest
 
 from raftplug.client.backup import Archive
-from raftplug.client.restore import restore
 from raftplug.errors import InvalidArgument, Unavailable
-from raftplug.node.start.recovery import recover
+from raftplug.offline.recovery import recover
+from raftplug.offline.restore import restore
 from support.deployment import IDS, Deployment, Journal, Ledger
 
 BOTH = {"a": Ledger, "b": Ledger}

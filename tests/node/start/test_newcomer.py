@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftplug._base.constants import APPEND, PRE_VOTE, PRE_VOTE_RESPONSE, REPLY, REQUEST, VOTE
+from raftplug.base.constants import APPEND, PRE_VOTE, PRE_VOTE_RESPONSE, REPLY, REQUEST, VOTE
 from raftplug.errors import DiskFull, InvalidArgument, Unavailable, WrongDirectory
 from raftplug.identity.facts import Declared
 from raftplug.node.start.joining import Joining

@@ -1,12 +1,12 @@
-"""The warning of a missing SIGTERM handler, whatever happens to the log.  tests/node/test_exit.py has real signals."""
+"""The warning of a missing SIGTERM handler, whatever happens to the log.  tests/runtime/test_exit.py has real signals."""
 
 from dataclasses import replace
 
 import pytest
 
 from raftplug import Settings
-from raftplug._util.threads import run_here
 from raftplug.node.start import sigterm
+from raftplug.runtime.threads import run_here
 from support.world import IDS, Counter, World
 
 ADD = {"add": 1}

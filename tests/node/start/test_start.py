@@ -7,7 +7,7 @@ from unittest.mock import Mock
 import pytest
 
 from raftplug import codec, core
-from raftplug._base.ids import NO_CLUSTER
+from raftplug.base.ids import NO_CLUSTER
 from raftplug.errors import InvalidArgument, TransportError, WrongDirectory
 from raftplug.identity.facts import Declared, Place, Stage
 from raftplug.identity.verdicts import Found, Join, Refuse, Restart, Wait

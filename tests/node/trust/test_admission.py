@@ -4,8 +4,8 @@ import random
 
 import pytest
 
-from raftplug._base.constants import REPLY, REQUEST
-from raftplug._base.settings import Settings
+from raftplug.base.constants import REPLY, REQUEST
+from raftplug.base.settings import Settings
 from raftplug.errors import Overloaded
 from raftplug.node.trust import incarnations
 from raftplug.transport.memory import MemoryCluster

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from raftplug._base.constants import DISPLACED
+from raftplug.base.constants import DISPLACED
 from raftplug.errors import WrongDirectory
 from raftplug.storage.records import MemoryStorage
 from raftplug.wire.frames import decode_frame

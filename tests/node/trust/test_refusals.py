@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftplug._base.ids import group_number
+from raftplug.base.ids import group_number
 from raftplug.node.trust.refusals import Refusals
 
 

@@ -27,7 +27,7 @@ MUTANTS = tuple(
         ),
         (
             "follow: reads do not wait",
-            "_base/statuses.py",
+            "base/statuses.py",
             "",
             "VERIFYING: _ALL ^ May.ANSWER ^ May.SAVE,\n    Status.UNSEALED: _ALL ^ May.ANSWER",
             "VERIFYING: _ALL ^ May.SAVE,\n    Status.UNSEALED: _ALL",
@@ -69,7 +69,7 @@ MUTANTS = tuple(
         ("complete: any record counts", VERIFIER, "Verifier.shown", "if not record.is_complete:", "if False:", "any"),
         (
             "save: no unsealed state at a stop",
-            "_base/statuses.py",
+            "base/statuses.py",
             "permissions_of",
             "Status.STOPPING in statuses",
             "False",

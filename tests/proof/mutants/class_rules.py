@@ -78,7 +78,7 @@ MUTANTS = (
     *(
         Mutant(
             f"a log of release 0.9.0 is replayed with the rule {switch}",
-            "_old_data/class_rules.py",
+            "old_data/class_rules.py",
             "",
             f"{switch}=False",
             f"{switch}=True",

@@ -8,7 +8,7 @@ _mutant = partial(Mutant, core="cython")
 LOG = "core/log.pxi"
 MESSAGE = "core/message.pxi"
 PROGRESS = "core/progress.pxi"
-JOURNAL, TAIL = "storage/commit_record.pxi", "storage/tail.pxi"
+JOURNAL, TAIL = "storage/journal/commit_record.pxi", "storage/journal/tail.pxi"
 CALM = ("node_burst",)
 RIVALS = ("isolate", "node_burst", "cut_off_new_leader")
 

@@ -80,7 +80,7 @@ MUTANTS = (
     ),
     Mutant(
         "a restore removes what it did not make",
-        "client/restore.py",
+        "offline/restore.py",
         "_remove_unfinished",
         "if set(os.listdir(path)) - unfinished.parts():",
         "if False:",
@@ -125,7 +125,7 @@ MUTANTS = (
         "if name in states and name != FILE_NAME:",
         "if False:",
         tests=(
-            "tests/storage/test_journal_damage.py::"
+            "tests/storage/journal/test_journal_damage.py::"
             "test_external_truncation_is_detected_even_if_later_commits_extend_the_file",
         ),
     ),
@@ -147,7 +147,7 @@ MUTANTS = (
     ),
     Mutant(
         "a copy without room stays",
-        "storage/journal.py",
+        "storage/journal/journal.py",
         "Journal.begin",
         '                    self._files.remove(name + ".new")\n                    raise',
         "                    raise",
@@ -160,12 +160,12 @@ MUTANTS = (
         "follow(self)",
         "pass",
         tests=(
-            "tests/node/test_forks.py::test_child_that_outlives_its_parent_neither_locks_nor_changes_the_data_directory",
+            "tests/runtime/test_forks.py::test_child_that_outlives_its_parent_neither_locks_nor_changes_the_data_directory",
         ),
     ),
     Mutant(
         "a completely full disk counts as unlimited",
-        "_util/disks.py",
+        "runtime/disks.py",
         "free_bytes",
         "if disk.total",
         "if disk.free",

@@ -33,7 +33,7 @@ MUTANTS = (
     ),
     Mutant(
         "half-changed state is served",
-        "_base/statuses.py",
+        "base/statuses.py",
         "",
         "Status.FAILED: May(0)",
         "Status.FAILED: May.ANSWER",
@@ -57,7 +57,7 @@ MUTANTS = (
     ),
     Mutant(
         "a folder as a time zone stops the replica",
-        "_machine/failures.py",
+        "machine/failures.py",
         "_oserror_of_bad_time",
         "if _unloadable_zone(error) is not None:",
         "if False:",
@@ -67,7 +67,7 @@ MUTANTS = (
     ),
     Mutant(
         "a folder as a time zone fails differently on each host",
-        "_machine/failures.py",
+        "machine/failures.py",
         "portable",
         "if key is None:",
         "if True:",

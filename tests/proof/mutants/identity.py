@@ -6,7 +6,7 @@ FOUNDING = "replica/members/cluster_identity.py"
 SENDERS = "node/trust/incarnations.py"
 LOOP = "node/loop.py"
 RAFT = "core/raft.py"
-RECOVERY = "node/start/recovery.py"
+RECOVERY = "offline/recovery.py"
 APPLY = "replica/apply/applier.py"
 
 _FOREIGN = ("foreign_frames", "crash")

@@ -104,7 +104,7 @@ MUTANTS = (
     ),
     Mutant(
         "a timer that needs a lane fails before protocol 9",
-        "_old_data/class_rules.py",
+        "old_data/class_rules.py",
         "needs_later_rules",
         " or NEEDS_LANES in str(raised)",
         "",

@@ -6,7 +6,7 @@ LOOP = "node/loop.py"
 PEERS = "node/peers/peers.py"
 COMMIT = "node/group_commit.py"
 SENDERS = "node/trust/incarnations.py"
-THREADS = "_util/threads.py"
+THREADS = "runtime/threads.py"
 LOOP_THREAD = "node/loop_thread.py"
 REST = "node/peers/rest.py"
 RESTS = "tests/node/peers/test_rest.py::"
@@ -305,7 +305,7 @@ MUTANTS = (
         "                self._start_watching()\n                return True\n",
         "                threads.start(self._name, self._serve, _Role.RUNNING)\n                continue\n",
         tests=(
-            "tests/node/test_thread_limit.py::test_loop_keeps_running_during_a_blocked_job_although_no_thread_can_be_started",
+            "tests/runtime/test_thread_limit.py::test_loop_keeps_running_during_a_blocked_job_although_no_thread_can_be_started",
         ),
     ),
     Mutant(
@@ -314,7 +314,9 @@ MUTANTS = (
         "LoopThread.begin_turn",
         "self._start_watching()",
         "pass",
-        tests=("tests/node/test_thread_limit.py::test_loop_gets_a_new_watchdog_thread_as_soon_as_one_can_be_started",),
+        tests=(
+            "tests/runtime/test_thread_limit.py::test_loop_gets_a_new_watchdog_thread_as_soon_as_one_can_be_started",
+        ),
     ),
     Mutant(
         "a late request ends no rest",
@@ -380,6 +382,6 @@ MUTANTS = (
         "Shutdown._save",
         "not is_guarded(driver.applier.machine)",
         "False",
-        tests=("tests/node/test_exit.py::test_exit_does_not_save_a_state_that_the_program_has_reset",),
+        tests=("tests/runtime/test_exit.py::test_exit_does_not_save_a_state_that_the_program_has_reset",),
     ),
 )

@@ -27,7 +27,7 @@ MUTANTS = (
     ),
     Mutant(
         "read during a replay",
-        "_base/statuses.py",
+        "base/statuses.py",
         "",
         "Status.REPLAYING: _ALL ^ May.ANSWER",
         "Status.REPLAYING: _ALL",
@@ -121,7 +121,7 @@ MUTANTS = (
     ),
     Mutant(
         "another Python counts as an edit",
-        "_machine/fingerprint.py",
+        "machine/fingerprint.py",
         "is_edit_of",
         "return is_same_python and ",
         "return ",
@@ -131,7 +131,7 @@ MUTANTS = (
     ),
     Mutant(
         "another host counts as an edit",
-        "_machine/fingerprint.py",
+        "machine/fingerprint.py",
         "is_edit_of",
         "code.plain()[0] != other.plain()[0]",
         "code.id != other.id",

@@ -7,20 +7,22 @@ ROW_FORMAT = "storage/row_format.py"
 WRITE_PLAN = "storage/write_plan.py"
 LOG_BLOCKS = "storage/log_blocks.py"
 IDENTITY_ROW = "storage/identity_row.py"
-RECOVERY = "node/start/recovery.py"
-NEW_FILE = "client/new_file.py"
-RESTORE = "client/restore.py"
-JOURNAL = "storage/journal.py"
-PAIRS = "storage/pairs.py"
-OPENING = "storage/opening.py"
-SEGMENT = "storage/segment.py"
-INDEX = "storage/index.py"
-FILES = "storage/files.py"
-_CRASH = "tests/storage/test_journal.py::test_journal_after_a_crash_has_all_acknowledged_transactions_and_at_most_one_more[1]"
-_DAMAGE = "tests/storage/test_journal.py::test_corrupt_journal_opens_with_the_correct_state_or_is_rejected"
-_FORGED = "tests/storage/test_journal.py::test_journal_file_from_another_data_directory_raises_corrupt"
-_SWAPPED = "tests/storage/test_journal.py::test_two_swapped_disk_blocks_are_not_mistaken_for_a_torn_write"
-_NO_ROOM = "tests/storage/test_journal.py::test_transaction_that_failed_with_disk_full_is_absent_after_a_restart"
+RECOVERY = "offline/recovery.py"
+NEW_FILE = "storage/new_file.py"
+RESTORE = "offline/restore.py"
+JOURNAL = "storage/journal/journal.py"
+PAIRS = "storage/journal/pairs.py"
+OPENING = "storage/journal/opening.py"
+SEGMENT = "storage/journal/segment.py"
+INDEX = "storage/journal/index.py"
+FILES = "storage/journal/files.py"
+_CRASH = "tests/storage/journal/test_journal.py::test_journal_after_a_crash_has_all_acknowledged_transactions_and_at_most_one_more[1]"
+_DAMAGE = "tests/storage/journal/test_journal.py::test_corrupt_journal_opens_with_the_correct_state_or_is_rejected"
+_FORGED = "tests/storage/journal/test_journal.py::test_journal_file_from_another_data_directory_raises_corrupt"
+_SWAPPED = "tests/storage/journal/test_journal.py::test_two_swapped_disk_blocks_are_not_mistaken_for_a_torn_write"
+_NO_ROOM = (
+    "tests/storage/journal/test_journal.py::test_transaction_that_failed_with_disk_full_is_absent_after_a_restart"
+)
 
 MUTANTS = (
     Mutant(
@@ -56,7 +58,7 @@ MUTANTS = (
         RESTORE,
         "restored_cluster",
         'return hashlib.blake2b(data, digest_size=16, person=b"raftplug restore").digest()',
-        "from raftplug._base.ids import names_digest\n\n    return names_digest(group, voters)",
+        "from raftplug.base.ids import names_digest\n\n    return names_digest(group, voters)",
         tests=(
             "tests/client/test_backup.py::test_nodes_restored_from_the_same_file_share_a_snapshot_and_a_new_cluster_id",
         ),
@@ -379,7 +381,9 @@ MUTANTS = (
         "Journal._append",
         "if pairs.pending is not None and pairs.pending.done.done():",
         "if pairs.pending is not None:",
-        tests=("tests/storage/test_journal.py::test_a_transaction_does_not_wait_while_the_next_files_are_created",),
+        tests=(
+            "tests/storage/journal/test_journal.py::test_a_transaction_does_not_wait_while_the_next_files_are_created",
+        ),
     ),
     Mutant(
         "a new pair is used before a record names it",
@@ -481,7 +485,7 @@ MUTANTS = (
         "records",
         "at = data.find(RECORD_MAGIC[:1], at + 1)",
         "return",
-        tests=("tests/storage/test_journal.py::test_corruption_in_an_obsolete_record_is_harmless",),
+        tests=("tests/storage/journal/test_journal.py::test_corruption_in_an_obsolete_record_is_harmless",),
     ),
     Mutant(
         "a journal may end before its newest identifier",
@@ -489,7 +493,9 @@ MUTANTS = (
         "Opened._check_end",
         "if highest_identified > self.last.sequence + 1:",
         "if False:",
-        tests=("tests/storage/test_journal.py::test_torn_last_record_does_not_hide_the_loss_of_the_previous_record",),
+        tests=(
+            "tests/storage/journal/test_journal.py::test_torn_last_record_does_not_hide_the_loss_of_the_previous_record",
+        ),
     ),
     Mutant(
         "a record of another history is taken",
@@ -521,7 +527,7 @@ MUTANTS = (
         "Journal._apply",
         "            self._append(changes, LINK_BYTES)",
         "            raise",
-        tests=("tests/storage/test_journal.py::test_on_a_full_disk_terms_and_votes_are_still_written",),
+        tests=("tests/storage/journal/test_journal.py::test_on_a_full_disk_terms_and_votes_are_still_written",),
     ),
     Mutant(
         "an attempt without room stays",
@@ -545,7 +551,9 @@ MUTANTS = (
         "Journal.end_tail",
         "self._index_tail_rows()",
         "pass",
-        tests=("tests/storage/test_journal.py::test_entries_from_fast_path_commits_are_loaded_after_a_general_commit",),
+        tests=(
+            "tests/storage/journal/test_journal.py::test_entries_from_fast_path_commits_are_loaded_after_a_general_commit",
+        ),
         core="cython",
     ),
     Mutant(
@@ -554,7 +562,9 @@ MUTANTS = (
         "Journal._reading",
         "self._index_tail_rows()",
         "pass",
-        tests=("tests/storage/test_journal.py::test_entries_are_readable_immediately_after_a_fast_path_commit",),
+        tests=(
+            "tests/storage/journal/test_journal.py::test_entries_are_readable_immediately_after_a_fast_path_commit",
+        ),
         core="cython",
     ),
     Mutant(

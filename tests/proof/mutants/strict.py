@@ -21,7 +21,7 @@ MUTANTS = (
     ),
     Mutant(
         "strict: a part without a value is trusted",
-        "_machine/identity.py",
+        "machine/identity.py",
         "Identity.is_portable",
         " and self.used <= self._parts.keys()",
         "",

@@ -36,7 +36,7 @@ MUTANTS = (
     ),
     Mutant(
         "the seed is drawn when an entry is applied",
-        "_machine/apply_context.py",
+        "machine/apply_context.py",
         "ApplyContext.set_tick",
         "self.version = tick",
         "self.version = *tick[:2], random.randbytes(8), tick.version",

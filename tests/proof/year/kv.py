@@ -24,10 +24,10 @@ def _append(token):
 class Kv(Workload):
     machine = "kv"
     bounds: ClassVar = {
-        "raftplug_kv.formats._SPARE": SPARE_DICTS,
-        "raftplug_kv.formats.Formats.__init__.__defaults__": ((), (), SPARE_DICTS),
+        "raftplug_kv.machine.formats._SPARE": SPARE_DICTS,
+        "raftplug_kv.machine.formats.Formats.__init__.__defaults__": ((), (), SPARE_DICTS),
         "raftplug_kv.client._FIRST_KEYS": 4,
-        "raftplug_kv.machine._SWEEP_KEYS": 8,
+        "raftplug_kv.machine.machine._SWEEP_KEYS": 8,
     }
 
     def __init__(self, world):

@@ -14,14 +14,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftplug import Replicated, Types, Wait, codec, replicated
-from raftplug._base.constants import SEAL, STALE, TRANSITION
-from raftplug._base.operations import Administer
-from raftplug._base.settings import Settings
-from raftplug._base.statuses import FIRST_STATUSES, PERMISSIONS, May, Status, permissions_of, statuses_after
-from raftplug._machine.fingerprint import Code
+from raftplug.base.constants import SEAL, STALE, TRANSITION
+from raftplug.base.operations import Administer
+from raftplug.base.settings import Settings
+from raftplug.base.statuses import FIRST_STATUSES, PERMISSIONS, May, Status, permissions_of, statuses_after
 from raftplug.classes.calls import CALL
 from raftplug.core import Future
 from raftplug.errors import Diverged, MachineFailed, MalformedMessage, OutcomeUnknown, TransitionFailed, Unavailable
+from raftplug.machine.fingerprint import Code
 from raftplug.replica.agreement.entries import Act, Seal, Sums, seals_in
 from raftplug.replica.agreement.reports import Report
 from support.fleet import Bank, Digested, Fleet, Plain, doubling

@@ -4,7 +4,7 @@ from itertools import count
 
 import pytest
 
-from raftplug._base.statuses import Status
+from raftplug.base.statuses import Status
 from raftplug.node.shutdown import CAPTURE_US, LIMIT_US, REPORT_US, Shutdown
 from raftplug.replica.agreement.departure import Phase
 from raftplug.replica.agreement.entries import Act

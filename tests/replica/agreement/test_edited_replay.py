@@ -5,8 +5,8 @@ from weakref import WeakKeyDictionary
 import pytest
 
 from raftplug import Settings, Snapshot, StateMachine
-from raftplug._machine import code_walk, fingerprint
 from raftplug.errors import RaftplugError
+from raftplug.machine import code_walk, fingerprint
 from raftplug.replica.leader.upgrades import Upgrades
 from support.deployment import IDS, Deployment
 

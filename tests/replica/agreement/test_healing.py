@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftplug._base.statuses import Status
+from raftplug.base.statuses import Status
 from raftplug.errors import MachineFailed
 from raftplug.storage.snapshot_transfer import from_fields
 from support.lone_replica import ALONE, LEADS, OTHER, OWN, START, Replica, snapshot

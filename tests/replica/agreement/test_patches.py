@@ -11,8 +11,8 @@ import pytest
 
 import raftplug
 from raftplug import codec, logged
-from raftplug._base.constants import NOOP, PIECE
-from raftplug._base.statuses import Status
+from raftplug.base.constants import NOOP, PIECE
+from raftplug.base.statuses import Status
 from raftplug.classes import calls
 from raftplug.classes.store import changes
 from raftplug.classes.store.store import FILE

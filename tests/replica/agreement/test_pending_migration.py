@@ -11,9 +11,9 @@ import pytest
 
 import raftplug
 from raftplug import Replicated, Settings, logged, replicated
-from raftplug._base.protocol import SUPPORTED
-from raftplug._machine.adapters import driven
+from raftplug.base.protocol import SUPPORTED
 from raftplug.errors import MachineFailed, OutcomeUnknown, QueryFailed, TransitionFailed, Unavailable
+from raftplug.machine.adapters import driven
 from raftplug.replica.agreement import early_save
 from raftplug.replica.agreement.trial import Trial
 from raftplug.replica.leader.upgrades import Upgrades

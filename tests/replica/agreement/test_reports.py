@@ -6,9 +6,9 @@
 import pytest
 
 from raftplug import codec
-from raftplug._base import constants
-from raftplug._base.constants import LIMIT, NEVER
-from raftplug._base.statuses import Status
+from raftplug.base import constants
+from raftplug.base.constants import LIMIT, NEVER
+from raftplug.base.statuses import Status
 from raftplug.errors import MalformedMessage
 from raftplug.replica.agreement.reports import Report
 from raftplug.storage.snapshot_transfer import from_fields

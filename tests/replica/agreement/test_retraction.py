@@ -10,7 +10,7 @@ from unittest.mock import Mock
 import pytest
 
 from raftplug import codec
-from raftplug._base.statuses import Status
+from raftplug.base.statuses import Status
 from raftplug.core import Configuration
 from raftplug.errors import Corrupt, LocalFailure, MachineFailed
 from raftplug.replica.agreement.reports import Report

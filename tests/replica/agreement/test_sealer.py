@@ -5,8 +5,8 @@
 
 import pytest
 
-from raftplug._base.constants import FOLLOWER, NEVER
-from raftplug._base.statuses import Status
+from raftplug.base.constants import FOLLOWER, NEVER
+from raftplug.base.statuses import Status
 from raftplug.core import Configuration
 from support.lone_replica import FIXED, OTHER, START, Replica
 

@@ -8,7 +8,7 @@ from zlib import crc32
 
 import pytest
 
-from raftplug._base.constants import CLAIM, NEVER, SEAL
+from raftplug.base.constants import CLAIM, NEVER, SEAL
 from raftplug.errors import MalformedMessage
 from raftplug.replica.agreement.entries import Act, Seal, seals_in
 from support.lone_replica import FIXED, OTHER, OWN, Replica

@@ -3,7 +3,7 @@
 import pytest
 
 from raftplug import Replicated, replicated, unchecked
-from raftplug._base.constants import SEAL
+from raftplug.base.constants import SEAL
 from raftplug.errors import Diverged
 from raftplug.replica.agreement.entries import Act
 from support.fleet import Bank, Digested, Fleet

@@ -7,8 +7,8 @@ from array import array
 
 import pytest
 
-from raftplug._base.constants import CLAIM, LEADER, NEVER
-from raftplug._base.statuses import Status
+from raftplug.base.constants import CLAIM, LEADER, NEVER
+from raftplug.base.statuses import Status
 from raftplug.replica.agreement.divergences import Divergence
 from support.lone_replica import FIXED, OTHER, OWN, Replica
 

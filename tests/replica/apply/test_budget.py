@@ -7,8 +7,8 @@ from types import SimpleNamespace
 import pytest
 
 from raftplug import Settings
-from raftplug._util import overhead
 from raftplug.replica.apply import pace
+from raftplug.runtime import overhead
 from support.world import LINEARIZABLE, Future, World
 
 MS = 1_000

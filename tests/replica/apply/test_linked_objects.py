@@ -14,8 +14,8 @@ import pydantic
 import pytest
 
 import raftplug
-from raftplug._util.foreign import MOST, described, message_of, short_or_type, trace_of
 from raftplug.errors import MachineFailed, QueryFailed, TransitionFailed
+from raftplug.inspection.foreign import MOST, described, message_of, short_or_type, trace_of
 from raftplug.replica.apply.guard import MachineGuard
 from raftplug.testing import VirtualCluster
 

@@ -5,9 +5,9 @@ from contextlib import suppress
 import pytest
 
 from raftplug import codec
-from raftplug._machine.state_machine import StateMachine, abilities
 from raftplug.core import Sessions
 from raftplug.errors import Corrupt, MachineFailed
+from raftplug.machine.state_machine import StateMachine, abilities
 from raftplug.replica.apply.machine_snapshots import MachineSnapshots
 from raftplug.storage.interface import STREAM, StoredSnapshot
 from raftplug.storage.snapshot_format import FORMAT, Reader

@@ -11,13 +11,13 @@ from unittest import mock
 import pytest
 
 from raftplug import codec
-from raftplug._base.constants import SEAL, STALE, TRANSITION
-from raftplug._base.settings import Settings
-from raftplug._base.statuses import Status
-from raftplug._machine.adapters import Adapter
-from raftplug._machine.state_machine import StateMachine
+from raftplug.base.constants import SEAL, STALE, TRANSITION
+from raftplug.base.settings import Settings
+from raftplug.base.statuses import Status
 from raftplug.core import load
 from raftplug.errors import Diverged, MachineFailed, Unavailable
+from raftplug.machine.adapters import Adapter
+from raftplug.machine.state_machine import StateMachine
 from raftplug.node.shutdown import Shutdown
 from raftplug.replica.apply.checksums import checksum_of
 from raftplug.replica.apply.replay import Replay

@@ -3,8 +3,8 @@
 import pytest
 
 import raftplug
-from raftplug._base.constants import TICK
-from raftplug._base.settings import Settings
+from raftplug.base.constants import TICK
+from raftplug.base.settings import Settings
 from support.world import IDS, World
 
 

@@ -3,14 +3,14 @@
 import pytest
 
 from raftplug import Replicated, replicated
-from raftplug._base.constants import MACHINE_VERSION
-from raftplug._base.operations import MakeSnapshot
-from raftplug._base.protocol import OLDEST, SUPPORTED
-from raftplug._base.settings import Settings
-from raftplug._machine.state_machine import Snapshot
+from raftplug.base.constants import MACHINE_VERSION
+from raftplug.base.operations import MakeSnapshot
+from raftplug.base.protocol import OLDEST, SUPPORTED
+from raftplug.base.settings import Settings
 from raftplug.classes.calls import ONCE
 from raftplug.core import Future
 from raftplug.errors import MachineFailed
+from raftplug.machine.state_machine import Snapshot
 from support.protocols import report_version, supporting
 from support.world import IDS, Counter, World
 

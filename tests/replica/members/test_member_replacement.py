@@ -7,9 +7,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftplug._base.constants import MOVED, OK, UNKNOWN
-from raftplug._base.operations import Administer
-from raftplug._base.settings import Settings
+from raftplug.base.constants import MOVED, OK, UNKNOWN
+from raftplug.base.operations import Administer
+from raftplug.base.settings import Settings
 from raftplug.errors import InvalidArgument, Overloaded, WrongDirectory
 from raftplug.replica.environment import NodeView
 from raftplug.replica.members.membership import Membership, plan

@@ -12,12 +12,12 @@ from typing import Any
 import pytest
 
 import raftplug
-from raftplug._base.constants import LINEARIZABLE, STALE
-from raftplug._base.operations import Administer
-from raftplug._base.settings import Settings
+from raftplug.base.constants import LINEARIZABLE, STALE
+from raftplug.base.operations import Administer
+from raftplug.base.settings import Settings
 from raftplug.core import Future
 from raftplug.errors import InvalidArgument, Removed, WrongDirectory
-from raftplug.node.start.recovery import recover
+from raftplug.offline.recovery import recover
 from raftplug.storage import snapshot_format
 from support.notices import no_timed_notices
 from support.processes import PEERS, Cluster, invoke, refused, succeeded

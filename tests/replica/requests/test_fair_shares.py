@@ -6,11 +6,11 @@ from concurrent import futures
 import pytest
 
 from raftplug import codec, replicated
-from raftplug._base.constants import SEAL, STALE
-from raftplug._base.settings import Settings
-from raftplug._machine.state_machine import Wait
+from raftplug.base.constants import SEAL, STALE
+from raftplug.base.settings import Settings
 from raftplug.core import Future
 from raftplug.errors import Overloaded, QueryFailed, QuotaExceeded, Unavailable
+from raftplug.machine.state_machine import Wait
 from raftplug.node.monitoring.events import LOST, Event, Subscription
 from support.world import IDS, Counter, World
 

@@ -8,8 +8,8 @@ from types import SimpleNamespace
 import pytest
 
 from raftplug import Settings
-from raftplug._base.constants import NEVER
-from raftplug._machine.state_machine import StateMachine
+from raftplug.base.constants import NEVER
+from raftplug.machine.state_machine import StateMachine
 from raftplug.replica.snapshots import backpressure
 from raftplug.replica.snapshots.backpressure import Backpressure
 from raftplug.storage.snapshot_transfer import encode_request

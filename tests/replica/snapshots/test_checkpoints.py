@@ -8,9 +8,9 @@ import shutil
 import pytest
 
 import raftplug
-from raftplug._base.constants import NOOP
-from raftplug._base.settings import Settings
-from raftplug._base.statuses import Status
+from raftplug.base.constants import NOOP
+from raftplug.base.settings import Settings
+from raftplug.base.statuses import Status
 from raftplug.classes.store.store import FILE, Store
 from raftplug.errors import MachineFailed
 from raftplug.replica.skips import SKIP

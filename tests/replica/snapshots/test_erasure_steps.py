@@ -3,7 +3,7 @@
 import pytest
 
 import raftplug
-from raftplug._base.operations import Erase
+from raftplug.base.operations import Erase
 from raftplug.classes import calls
 from raftplug.client.download import Download
 from raftplug.core import Future

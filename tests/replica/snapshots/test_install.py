@@ -2,7 +2,7 @@
 
 from unittest.mock import Mock
 
-from raftplug._base.settings import Settings
+from raftplug.base.settings import Settings
 from raftplug.replica.snapshots.install import Installer
 from raftplug.replica.snapshots.snapshots import Snapshots
 from raftplug.storage.snapshot_format import SnapshotBuilder

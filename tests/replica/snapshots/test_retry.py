@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftplug._base.settings import Settings
+from raftplug.base.settings import Settings
 from raftplug.errors import InvalidArgument
 from raftplug.replica.snapshots.retry import Retry
 from support.fleet import Bank, Fleet

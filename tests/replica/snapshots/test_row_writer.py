@@ -8,7 +8,7 @@ from itertools import count
 import pytest
 
 import raftplug
-from raftplug._base.statuses import Status
+from raftplug.base.statuses import Status
 from raftplug.classes import calls
 from raftplug.classes.store import store as store_module
 from raftplug.classes.store.row_file import FILE, RowFile, damage_of

@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftplug._base.constants import TRANSITION
+from raftplug.base.constants import TRANSITION
 from raftplug.replica.snapshots.snapshot_steps import SnapshotSteps
 
 

@@ -16,10 +16,9 @@ from hypothesis import strategies as st
 
 from raftplug import codec
 from raftplug import core as chosen_core
-from raftplug._base.constants import OK, PIECE, PIECE_REQUEST, SESSION_OPEN, SESSION_TRANSITION, SNAPSHOT, UNKNOWN
-from raftplug._base.operations import Administer, MakeSnapshot, Operation, ReadIndex
-from raftplug._base.settings import Settings
-from raftplug._util.threads import run_here
+from raftplug.base.constants import OK, PIECE, PIECE_REQUEST, SESSION_OPEN, SESSION_TRANSITION, SNAPSHOT, UNKNOWN
+from raftplug.base.operations import Administer, MakeSnapshot, Operation, ReadIndex
+from raftplug.base.settings import Settings
 from raftplug.client.download import Download
 from raftplug.client.loop import ClientLoop
 from raftplug.core import Future, Sessions, encode_open, encode_transition
@@ -28,6 +27,7 @@ from raftplug.replica.apply.applier import Applier
 from raftplug.replica.apply.machine_snapshots import MachineSnapshots
 from raftplug.replica.apply.results import Results
 from raftplug.replica.snapshots import snapshots
+from raftplug.runtime.threads import run_here
 from raftplug.storage import snapshot_format, snapshot_transfer
 from raftplug.storage.interface import StoredGroup, StoredSnapshot
 from raftplug.storage.snapshot_format import PLAIN, STREAM, Reader, SnapshotBuilder

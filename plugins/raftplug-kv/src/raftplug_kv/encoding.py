@@ -15,7 +15,7 @@ import msgpack
 from raftplug.errors import InvalidArgument
 from raftplug.kit.ops import short
 from raftplug_kv.errors import InvalidValue
-from raftplug_kv.values import same
+from raftplug_kv.machine.values import same
 
 _LITERAL: Final = re.compile(
     r"""

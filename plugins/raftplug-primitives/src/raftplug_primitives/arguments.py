@@ -12,7 +12,7 @@ from typing import Any, TypeVar, cast
 from raftplug import Client
 from raftplug.errors import InvalidArgument
 from raftplug.reading import duration
-from raftplug_primitives.fields import LEAST_TTL_S, MOST_TTL_S
+from raftplug_primitives.machine.fields import LEAST_TTL_S, MOST_TTL_S
 
 Duration = float | str | timedelta
 """A number of seconds, a timedelta, or a string such as "500ms" or "5m"."""

@@ -12,7 +12,7 @@ from raftplug.outcomes import set_executed, was_executed
 from raftplug_primitives.arguments import Duration, check_place, refuse_one_value, seconds_of
 from raftplug_primitives.contender import Contender
 from raftplug_primitives.errors import LockLost
-from raftplug_primitives.items import Key
+from raftplug_primitives.machine.items import Key
 from raftplug_primitives.observer import AsyncObserver, Observer
 from raftplug_primitives.parts import written
 from raftplug_primitives.requests import REQUEST_S, proposed, read

@@ -19,8 +19,8 @@ from raftplug.errors import (
 )
 from raftplug.facade import Steps
 from raftplug.kit.closing import finish_before_close
+from raftplug_primitives.machine.staging import IDLE_S, ROWS, room_for
 from raftplug_primitives.requests import end_of, left_until, proposed
-from raftplug_primitives.staging import IDLE_S, ROWS, room_for
 
 _PART_ITEMS: Final = 1_000
 _PART_BYTES: Final = 256 << 10

@@ -20,7 +20,7 @@ from raftplug.errors import (
 from raftplug.facade import Steps
 from raftplug.kit.groups import require_machine
 from raftplug.kit.keepalive import clock
-from raftplug_primitives.pages import WHOLE
+from raftplug_primitives.machine.pages import WHOLE
 
 REQUEST_S: Final = 10.0
 """The default timeout of a request."""

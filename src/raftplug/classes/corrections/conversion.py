@@ -22,14 +22,14 @@ from itertools import cycle
 from types import NoneType
 from typing import Any, Final, Literal, is_typeddict
 
-from raftplug._machine.failures import stops_call
-from raftplug._util.foreign import SECRET, short
 from raftplug.classes.corrections import validation
 from raftplug.classes.corrections.alignment import aligned
 from raftplug.classes.corrections.expectations import Choice, Place, choices_of, class_of, sample
 from raftplug.classes.corrections.scalars import SCALARS
 from raftplug.classes.stored.json_forms import HIDDEN, plain_to_json
 from raftplug.errors import InvalidArgument, InvalidTransition
+from raftplug.inspection.foreign import SECRET, short
+from raftplug.machine.failures import stops_call
 from raftplug.typed.annotations import UNKNOWN, annotations_of
 from raftplug.typed.kinds import is_model, is_text
 from raftplug.typed.shapes import EXTRA, PRIVATE, VALUE, shape_of

@@ -11,8 +11,8 @@ from collections.abc import Iterator
 from typing import Any, Final, NamedTuple
 
 from raftplug import codec
-from raftplug._util.foreign import SECRET
 from raftplug.classes.stored.json_forms import plain_to_json
+from raftplug.inspection.foreign import SECRET
 from raftplug.typed.scalars import SCALARS
 
 _SCALAR_NAMES: Final = {tag: kind.__name__ for kind, (tag, *_) in SCALARS.items()}

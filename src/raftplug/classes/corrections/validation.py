@@ -11,10 +11,10 @@ from copy import deepcopy
 from importlib import import_module
 from typing import Any
 
-from raftplug._machine.failures import stops_call
-from raftplug._util.foreign import described
-from raftplug._util.signatures import signature_of
 from raftplug.errors import InvalidArgument, RaftplugError
+from raftplug.inspection.foreign import described
+from raftplug.inspection.signatures import signature_of
+from raftplug.machine.failures import stops_call
 from raftplug.typed.kinds import is_model
 from raftplug.typed.shapes import EXTRA, PRIVATE, shape_of
 

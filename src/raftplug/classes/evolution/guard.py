@@ -13,8 +13,6 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
-from raftplug._machine.failures import stops
-from raftplug._util.foreign import described
 from raftplug.classes.evolution import edits, history, losses, moved_flags
 from raftplug.classes.evolution.history import MACHINE_OWNER, name_of, place_of
 from raftplug.classes.evolution.obstacles import Conflict, refusal
@@ -26,6 +24,8 @@ from raftplug.classes.snapshots import Loader
 from raftplug.classes.tracking.carried import reached
 from raftplug.classes.tracking.current import warn
 from raftplug.errors import InvalidArgument, RaftplugError
+from raftplug.inspection.foreign import described
+from raftplug.machine.failures import stops
 
 if TYPE_CHECKING:
     from raftplug.classes.state import State

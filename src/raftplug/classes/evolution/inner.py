@@ -20,7 +20,6 @@ from types import FunctionType, SimpleNamespace
 from typing import Any
 
 from raftplug import codec
-from raftplug._machine.failures import stops
 from raftplug.classes.ambient import fresh
 from raftplug.classes.definition import definition_of, signature_in
 from raftplug.classes.evolution.plain import constructed_attributes
@@ -29,6 +28,7 @@ from raftplug.classes.rules import PRESENT
 from raftplug.classes.tracking.carried import reached
 from raftplug.classes.tracking.current import here
 from raftplug.errors import RaftplugError
+from raftplug.machine.failures import stops
 from raftplug.typed.types import Types
 
 

@@ -15,11 +15,11 @@ from collections.abc import Iterable
 from types import FunctionType
 from typing import Any, Final
 
-from raftplug._util.sources import loaded
 from raftplug.classes.evolution import timer_matching
 from raftplug.classes.evolution.timer_matching import method_of
 from raftplug.classes.evolution.usage import Usage
 from raftplug.classes.timers import Timers
+from raftplug.inspection.sources import loaded
 
 PERIODIC: Final = "periodic"
 """A schema's key.  It maps the method of each periodic `__init__` timer to the methods that can set that timer."""

@@ -9,12 +9,12 @@ from enum import Enum, Flag
 from typing import Any, Final
 from uuid import UUID
 
-from raftplug._util.foreign import short, type_name
 from raftplug.arguments import whole
 from raftplug.classes.calls import MOST_KEYS
 from raftplug.classes.indexes import order
 from raftplug.classes.indexes.entries import cursor_in
 from raftplug.errors import InvalidArgument
+from raftplug.inspection.foreign import short, type_name
 
 CONDITIONS: Final = ("equals", "at_least", "above", "at_most", "below", "prefix")
 FLAGS: Final = ("count", "descending", "skip_failed", "as_text")

@@ -11,7 +11,6 @@ from dataclasses import dataclass
 from hashlib import blake2b
 from typing import Any, Final
 
-from raftplug._machine.apply_context import ApplyContext, Tick
 from raftplug.classes.evolution.schemas import ClassSchema
 from raftplug.classes.evolving import EvolvingState
 from raftplug.classes.keyed.cache import Loaded
@@ -20,6 +19,7 @@ from raftplug.classes.keyed.group import GroupState
 from raftplug.classes.keyed.schema_versions import SchemaVersions
 from raftplug.classes.keyed.steps import Step, Steps, Upgrade
 from raftplug.classes.store.store import Row
+from raftplug.machine.apply_context import ApplyContext, Tick
 
 NEW_OBJECT: Final = ""
 """The key of the template for new objects.  No real object has an empty key."""

@@ -11,7 +11,6 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from raftplug._machine.apply_context import ApplyContext
 from raftplug.classes import local_keys
 from raftplug.classes.evolution.history import recorded_types
 from raftplug.classes.keyed.machine import KeyedMachine
@@ -19,6 +18,7 @@ from raftplug.classes.keyed.steps import Upgrade
 from raftplug.classes.machine import ReplicatedMachine
 from raftplug.classes.tracking.current import here
 from raftplug.errors import MachineFailed
+from raftplug.machine.apply_context import ApplyContext
 
 
 class InspectedMachine(KeyedMachine):

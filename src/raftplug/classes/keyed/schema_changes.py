@@ -12,9 +12,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from raftplug._machine.adapters import MigrationFailed
-from raftplug._machine.apply_context import ApplyContext
-from raftplug._util.foreign import short
 from raftplug.classes.evolution.schemas import ClassSchema, interface_at
 from raftplug.classes.keyed import sweep
 from raftplug.classes.keyed.execution import PREFIX
@@ -22,6 +19,9 @@ from raftplug.classes.keyed.flyweight import NEW_OBJECT, Flyweight, dump_as_temp
 from raftplug.classes.keyed.steps import Step, Upgrade
 from raftplug.classes.store.store import Table
 from raftplug.classes.tracking.current import here
+from raftplug.inspection.foreign import short
+from raftplug.machine.adapters import MigrationFailed
+from raftplug.machine.apply_context import ApplyContext
 
 
 def _upgrade_at(at: ApplyContext) -> Upgrade:

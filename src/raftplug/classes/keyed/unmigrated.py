@@ -9,7 +9,6 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from raftplug._machine.apply_context import ApplyContext
 from raftplug.classes.corrections.execution import correct
 from raftplug.classes.corrections.preview import preview
 from raftplug.classes.keyed.cache import Cache
@@ -18,6 +17,7 @@ from raftplug.classes.keyed.flyweight import Flyweight
 from raftplug.classes.store.store import Row, Table
 from raftplug.classes.tracking.current import here
 from raftplug.errors import InvalidArgument, QuotaExceeded, TooLarge
+from raftplug.machine.apply_context import ApplyContext
 
 
 class Unmigrated:

@@ -15,7 +15,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from raftplug import codec
-from raftplug._base.constants import LARGEST_RESULT
+from raftplug.base.constants import LARGEST_RESULT
 from raftplug.errors import _FAILED_CALL, InvalidTransition
 from raftplug.typed.shapes import EXTRA, UNSET
 

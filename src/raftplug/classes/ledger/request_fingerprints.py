@@ -34,10 +34,10 @@ from inspect import Parameter, Signature
 from typing import Any, Final
 
 from raftplug import codec, core
-from raftplug._util.signatures import signature_of
 from raftplug.classes.calls import ATOMICALLY, CALL, DELETE, TYPED, call_in
 from raftplug.classes.definition import Definition
 from raftplug.errors import InvalidArgument, InvalidTransition
+from raftplug.inspection.signatures import signature_of
 from raftplug.typed.scalars import READERS
 from raftplug.typed.shapes import EXTRA, PRIVATE, UNSET, shape_of
 from raftplug.typed.types import Types

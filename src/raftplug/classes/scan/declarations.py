@@ -17,10 +17,10 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from raftplug._old_data.libraries import is_own_in_040, is_own_in_050, roots_of
-from raftplug._util.libraries import is_application
-from raftplug._util.sources import Namespace, loaded
 from raftplug.classes.scan.scan import Scan
+from raftplug.inspection.libraries import is_application
+from raftplug.inspection.sources import Namespace, loaded
+from raftplug.old_data.libraries import is_own_in_040, is_own_in_050, roots_of
 from raftplug.typed.annotations import annotated
 from raftplug.typed.kinds import is_mutable_attrs, is_value_class
 from raftplug.typed.types import Types, is_implied

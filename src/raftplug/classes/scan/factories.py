@@ -15,12 +15,12 @@ from random import Random
 from types import BuiltinMethodType, FunctionType, MethodType, MethodWrapperType
 from typing import Any
 
-from raftplug._util.signatures import closure_of
-from raftplug._util.sources import MUTATORS
 from raftplug.classes.bare import CONTAINERS
 from raftplug.classes.refusals import refuse
 from raftplug.classes.tracking.current import Tracked
 from raftplug.errors import UnsafeCode
+from raftplug.inspection.signatures import closure_of
+from raftplug.inspection.sources import MUTATORS
 
 
 def refuse_counters(kind: type, attributes: dict[str, Any]) -> None:

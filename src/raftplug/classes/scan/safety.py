@@ -6,11 +6,11 @@ import logging
 from collections.abc import Iterable
 from typing import Final
 
-from raftplug._util.libraries import modules_in_own_packages
 from raftplug.classes.refusals import refuse
 from raftplug.classes.scan.hazards import IN_INIT, IN_LIBRARY_HEAP
 from raftplug.classes.scan.scan import WHICH_USES, Finding, Scan
 from raftplug.errors import InvalidArgument, UnsafeCode
+from raftplug.inspection.libraries import modules_in_own_packages
 from raftplug.typed.machine import DECLARED
 
 _MAX_FINDINGS: Final = 10

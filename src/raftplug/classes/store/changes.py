@@ -17,7 +17,7 @@ from zlib import compress, decompress
 import msgpack
 
 from raftplug import codec
-from raftplug._base.constants import NEVER
+from raftplug.base.constants import NEVER
 
 if TYPE_CHECKING:
     from sqlite3 import Connection

@@ -11,8 +11,8 @@ import tempfile
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from raftplug._util.disks import free_bytes
 from raftplug.classes.store.row_checks import is_damage
+from raftplug.runtime.disks import free_bytes
 from raftplug.system import IS_POSIX
 
 if TYPE_CHECKING:

@@ -7,7 +7,6 @@ from datetime import UTC, datetime, timedelta
 from typing import Any, Final, NamedTuple
 
 from raftplug import codec
-from raftplug._util.foreign import short
 from raftplug.classes import bare, calls
 from raftplug.classes.evolution import history, undeclared
 from raftplug.classes.keyed.execution import PREFIX
@@ -20,6 +19,7 @@ from raftplug.classes.stored.json_forms import to_json
 from raftplug.classes.stored.values import Body, BodyDecoder, Instance, Pairs, from_plain
 from raftplug.classes.tracking.nested import TIMER
 from raftplug.errors import InvalidArgument, UpgradePending
+from raftplug.inspection.foreign import short
 from raftplug.typed.shapes import PRIVATE
 
 NOT_REPLICATED: Final = "the group's state machine is no Replicated class, so it has no objects"

@@ -16,10 +16,10 @@ from typing import Any, Final, NamedTuple
 import msgpack
 
 from raftplug import codec
-from raftplug._util.foreign import SECRET
 from raftplug.classes.snapshots import NEW, PARSED, SEEN
 from raftplug.classes.tracking.containers import TRACKED
 from raftplug.errors import MalformedMessage
+from raftplug.inspection.foreign import SECRET
 from raftplug.typed.scalars import READERS
 
 # A snapshot identifies each container type by its index in `TRACKED`.

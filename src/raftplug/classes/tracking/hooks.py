@@ -13,13 +13,13 @@ from types import MappingProxyType
 from typing import Any, Final
 
 from raftplug import codec
-from raftplug._machine.code_walk import REPLACED
 from raftplug.classes import scratch
 from raftplug.classes.bare import class_body
 from raftplug.classes.rules import Rules
 from raftplug.classes.tracking.containers import TrackedDict
 from raftplug.classes.tracking.current import GONE, changing, current_rules, here
 from raftplug.classes.tracking.nested import MACHINE
+from raftplug.machine.code_walk import REPLACED
 from raftplug.typed.scalars import SCALARS
 from raftplug.typed.types import ATOMS
 

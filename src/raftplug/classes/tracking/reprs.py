@@ -12,8 +12,8 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from raftplug._util.foreign import short, type_name
-from raftplug._util.reprs import shown_in
+from raftplug.inspection.foreign import short, type_name
+from raftplug.inspection.reprs import shown_in
 from raftplug.typed.kinds import is_model
 from raftplug.typed.types import ATOMS
 

@@ -16,14 +16,14 @@ from functools import partial
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
-from raftplug._base.metering import counted_as
-from raftplug._util import forks
-from raftplug._util.foreign import is_interrupt
+from raftplug.base.metering import counted_as
 from raftplug.codec import encode
 from raftplug.core import Future
 from raftplug.errors import TooLarge, TransitionFailed
+from raftplug.inspection.foreign import is_interrupt
 from raftplug.kit.batching.schedulers import InAsyncio, InClient
 from raftplug.outcomes import set_executed, was_executed
+from raftplug.runtime import forks
 
 if TYPE_CHECKING:
     from asyncio import Handle

@@ -9,9 +9,9 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from raftplug._machine.state_machine import Wait
 from raftplug.errors import QueryFailed, QuotaExceeded, TransitionFailed
 from raftplug.kit.batching.batcher import RETRY, Batcher
+from raftplug.machine.state_machine import Wait
 from raftplug.replica.apply import results
 
 if TYPE_CHECKING:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Any, Final
 
-from raftplug._base.metering import nothing as nothing
+from raftplug.base.metering import nothing as nothing
 from raftplug.errors import ClusterError, Overloaded, RaftplugError, Unavailable
 from raftplug.kit.probes import is_at_rest
 

@@ -13,12 +13,12 @@ from ipaddress import ip_address
 from typing import Any, Final
 
 from raftplug import reading, urls
-from raftplug._util.expiry import certificates_in, expiries
-from raftplug._util.reporters import Certificate, reporting
 from raftplug.errors import InvalidArgument
 from raftplug.kit.listener.connections import BACKLOG, Connection, Listening
 from raftplug.kit.listener.credentials import ReloadableContext, Tokens, load_context, read_tokens, reporting_handshakes
 from raftplug.problems import Problem
+from raftplug.runtime.reporters import Certificate, reporting
+from raftplug.transport.certificates import certificates_in, expiries
 
 Talk = Callable[[asyncio.StreamReader, asyncio.StreamWriter, Connection], Awaitable[object]]
 _ACCESS: Final = ("tokens", "certificate", "clients")

@@ -10,15 +10,15 @@ import weakref
 from collections.abc import Iterator
 from typing import Any, Final, Generic, Self, TypeVar
 
-from raftplug._util import threads
-from raftplug._util.foreign import is_interrupt, short
 from raftplug.arguments import seconds
 from raftplug.classes.tracking.containers import tracked_copy
 from raftplug.classes.tracking.current import MIRRORED
 from raftplug.client.client import Client
 from raftplug.core import Future
 from raftplug.errors import ClusterError, InvalidArgument, RaftplugError, Stale, Unavailable
+from raftplug.inspection.foreign import is_interrupt, short
 from raftplug.kit.mirror.follower import Follower, Source
+from raftplug.runtime import threads
 
 S = TypeVar("S")
 

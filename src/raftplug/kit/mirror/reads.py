@@ -8,8 +8,8 @@ from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Final, Generic, NamedTuple, TypeVar, TypeVarTuple, overload
 
 from raftplug import codec
-from raftplug._base.constants import LARGEST_RESULT
 from raftplug.arguments import seconds, whole
+from raftplug.base.constants import LARGEST_RESULT
 from raftplug.classes.calling.proxies import read_of
 from raftplug.classes.calls import WAIT
 from raftplug.classes.tracking.containers import tracked_copy

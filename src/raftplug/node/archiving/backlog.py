@@ -12,7 +12,7 @@ from collections import deque
 from operator import itemgetter
 from typing import TYPE_CHECKING, Final
 
-from raftplug._base.constants import LEADER
+from raftplug.base.constants import LEADER
 from raftplug.storage.archive.files import Contents, Source, Stamp
 from raftplug.storage.interface import StoredGroup
 from raftplug.storage.log_blocks import split_block

@@ -6,9 +6,9 @@ import os
 from contextlib import suppress
 from typing import Final
 
-from raftplug._util.disks import DiskSpace
 from raftplug.errors import DiskFull
 from raftplug.node.archiving.backlog import BACKLOG_BYTES
+from raftplug.runtime.disks import DiskSpace
 from raftplug.storage import filesystem
 from raftplug.storage.archive.files import CLUSTER_NAME
 from raftplug.storage.inodes import Inodes

@@ -18,9 +18,9 @@ from functools import partial
 from heapq import heappop, heappush
 from typing import Final
 
-from raftplug._base.constants import NEVER
-from raftplug._util.threads import Clock, Worker
+from raftplug.base.constants import NEVER
 from raftplug.errors import StorageError
+from raftplug.runtime.threads import Clock, Worker
 from raftplug.storage import filesystem, owner
 from raftplug.storage.archive.files import ArchiveError, ArchiveFile, Source, files_in, folder_name, read_file
 

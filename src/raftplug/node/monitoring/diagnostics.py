@@ -9,8 +9,8 @@ import logging
 from collections.abc import Callable
 from contextlib import suppress
 
-from raftplug._base.ids import Id
-from raftplug._util.foreign import described, log_raised
+from raftplug.base.ids import Id
+from raftplug.inspection.foreign import described, log_raised
 
 _logger = logging.getLogger("raftplug")
 

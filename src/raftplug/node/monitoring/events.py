@@ -19,14 +19,14 @@ from functools import partial
 from inspect import iscoroutinefunction
 from typing import Any, Final
 
-from raftplug._base.ids import Id
-from raftplug._util import forks, threads
-from raftplug._util.foreign import log_raised, short, type_name
-from raftplug._util.forks import OfOneProcess, follow
 from raftplug.arguments import seconds, whole
+from raftplug.base.ids import Id
 from raftplug.core import Future, encode
 from raftplug.errors import InvalidArgument, InvalidTransition, Unavailable
+from raftplug.inspection.foreign import log_raised, short, type_name
 from raftplug.plugins import Plugins
+from raftplug.runtime import forks, threads
+from raftplug.runtime.forks import OfOneProcess, follow
 
 _logger = logging.getLogger("raftplug")
 _HOOK = "raftplug_"

@@ -8,9 +8,9 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
-from raftplug._base.constants import STUCK_TIMEOUTS
-from raftplug._base.settings import Settings
-from raftplug._util.stacks import places_in_thread
+from raftplug.base.constants import STUCK_TIMEOUTS
+from raftplug.base.settings import Settings
+from raftplug.node.monitoring.stacks import places_in_thread
 from raftplug.replica.apply.replay import entries_named
 from raftplug.replica.driver import Driver
 

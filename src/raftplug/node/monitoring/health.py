@@ -13,14 +13,14 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from raftplug._base.ids import Id
-from raftplug._base.settings import Settings
-from raftplug._util.disks import DiskSpace
-from raftplug._util.reporters import Certificate, Reporter
-from raftplug._util.threads import Executor
+from raftplug.base.ids import Id
+from raftplug.base.settings import Settings
 from raftplug.node.group_commit import COMMITTING
 from raftplug.problems import CODES, Problem
 from raftplug.replica.leader.stuck import TIMEOUTS
+from raftplug.runtime.disks import DiskSpace
+from raftplug.runtime.reporters import Certificate, Reporter
+from raftplug.runtime.threads import Executor
 from raftplug.storage.inodes import NONE_LEFT, Inodes
 from raftplug.wire.obstacle import OF_DISK
 

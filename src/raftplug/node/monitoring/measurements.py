@@ -9,7 +9,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any, Final
 
-from raftplug._base.ids import Id
+from raftplug.base.ids import Id
 from raftplug.core import CommitLatency, Meter
 
 if TYPE_CHECKING:

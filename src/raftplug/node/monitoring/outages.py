@@ -7,9 +7,9 @@ from collections.abc import Callable, Mapping, Set
 from dataclasses import dataclass
 from typing import Final
 
-from raftplug._base.constants import LEADER
-from raftplug._base.ids import Id, listed
-from raftplug._base.settings import Settings
+from raftplug.base.constants import LEADER
+from raftplug.base.ids import Id, listed
+from raftplug.base.settings import Settings
 from raftplug.node.peers.campaigns import ELECTION_US
 from raftplug.replica.driver import Driver
 

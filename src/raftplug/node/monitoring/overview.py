@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping
 from heapq import nsmallest
 from typing import Any, Final
 
-from raftplug._base.ids import Id
+from raftplug.base.ids import Id
 from raftplug.problems import Problem
 from raftplug.replica.driver import Driver
 from raftplug.replica.status import assess, failing_only_the_request, own_problems

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from raftplug._base.ids import Id
+from raftplug.base.ids import Id
 from raftplug.node.trust.refusals import Refusals
 
 

@@ -13,10 +13,10 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import Final
 
-from raftplug._base.ids import Id, group_number
-from raftplug._base.operations import TransferLeadership
-from raftplug._base.settings import Settings
-from raftplug._base.statuses import Status
+from raftplug.base.ids import Id, group_number
+from raftplug.base.operations import TransferLeadership
+from raftplug.base.settings import Settings
+from raftplug.base.statuses import Status
 from raftplug.core import Future
 from raftplug.replica.driver import Driver
 

@@ -12,7 +12,7 @@ from __future__ import annotations
 import random
 from typing import Final
 
-from raftplug._base.constants import CANDIDATE, LEADER, PRE_CANDIDATE
+from raftplug.base.constants import CANDIDATE, LEADER, PRE_CANDIDATE
 from raftplug.replica.driver import Driver
 
 _MAX_CONCURRENT: Final = 32

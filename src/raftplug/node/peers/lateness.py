@@ -17,9 +17,9 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
-from raftplug._base.constants import NEVER
-from raftplug._base.ids import Id
-from raftplug._base.settings import Settings
+from raftplug.base.constants import NEVER
+from raftplug.base.ids import Id
+from raftplug.base.settings import Settings
 from raftplug.node.peers.peers import Peers
 from raftplug.replica.driver import Driver
 

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-from raftplug._base.constants import NEVER
-from raftplug._base.ids import Id
+from raftplug.base.constants import NEVER
+from raftplug.base.ids import Id
 
 
 class Peers:

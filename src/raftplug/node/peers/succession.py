@@ -15,9 +15,9 @@ import heapq
 from collections.abc import Callable, Mapping
 from typing import Any, Final, NamedTuple
 
-from raftplug._base.constants import NEVER
-from raftplug._base.ids import Id, group_number
-from raftplug._base.settings import Settings
+from raftplug.base.constants import NEVER
+from raftplug.base.ids import Id, group_number
+from raftplug.base.settings import Settings
 from raftplug.node.peers.campaigns import ELECTION_US
 from raftplug.node.peers.lateness import Lateness
 from raftplug.node.peers.probes import Probes

@@ -23,8 +23,8 @@ from collections.abc import Callable, Mapping
 from statistics import median_low
 from typing import Final, NamedTuple
 
-from raftplug._base.constants import LEADER
-from raftplug._base.ids import Id
+from raftplug.base.constants import LEADER
+from raftplug.base.ids import Id
 from raftplug.node.peers.clocks import FAR_US, STEP_US, Clocks
 from raftplug.node.peers.peers import Peers
 from raftplug.problems import Problem

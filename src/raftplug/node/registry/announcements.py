@@ -11,9 +11,9 @@ from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
-from raftplug._base.ids import Id
-from raftplug._base.settings import DEFAULT_ELECTION_TIMEOUT_MS
-from raftplug._base.version import VERSION
+from raftplug.base.ids import Id
+from raftplug.base.settings import DEFAULT_ELECTION_TIMEOUT_MS
+from raftplug.base.version import VERSION
 from raftplug.transport.cluster import Cluster, problems_of
 from raftplug.wire.cluster_key import Key
 from raftplug.wire.directory_record import NodeRecord, farewell, sign_record

@@ -20,7 +20,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import TYPE_CHECKING
 
-from raftplug._base.ids import Id
+from raftplug.base.ids import Id
 from raftplug.node.registry.profiles import Profile
 from raftplug.wire.description import Decider
 

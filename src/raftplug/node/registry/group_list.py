@@ -20,9 +20,9 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from heapq import nsmallest
 from typing import TYPE_CHECKING, Any, Final
 
-from raftplug._base.ids import Id
-from raftplug._machine.adapters import is_adapter
+from raftplug.base.ids import Id
 from raftplug.errors import InvalidArgument
+from raftplug.machine.adapters import is_adapter
 from raftplug.node.registry import group_reports, list_writer
 from raftplug.node.registry.initial_members import encode_members
 from raftplug.node.registry.known_groups import UNLISTED, KnownGroups

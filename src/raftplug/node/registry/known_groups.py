@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from raftplug._base.ids import Id
+from raftplug.base.ids import Id
 from raftplug.errors import InvalidArgument, MalformedMessage
 from raftplug.node.registry.profiles import Profile, Profiles
 from raftplug.replica.driver import Driver

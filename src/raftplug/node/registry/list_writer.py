@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
-from raftplug._base.ids import check_group, listed
+from raftplug.base.ids import check_group, listed
 from raftplug.errors import InvalidArgument
 from raftplug.node.registry import deciding
 from raftplug.node.registry.initial_members import choose_initial_members, unreported_members

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Container, Sequence
 from typing import Final, NamedTuple
 
-from raftplug._base.ids import Id
+from raftplug.base.ids import Id
 from raftplug.node.registry.announcements import interval_us
 from raftplug.transport.cluster import Cluster
 from raftplug.wire.cluster_key import Key

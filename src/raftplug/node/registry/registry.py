@@ -16,8 +16,8 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
-from raftplug._base.constants import LEADER, SESSION_TRANSITION, TRANSITION
-from raftplug._base.ids import Id, listed
+from raftplug.base.constants import LEADER, SESSION_TRANSITION, TRANSITION
+from raftplug.base.ids import Id, listed
 from raftplug.errors import WrongDirectory
 from raftplug.node.registry.group_list import GroupList
 from raftplug.node.registry.outsiders import Outsiders

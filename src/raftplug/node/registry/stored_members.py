@@ -11,7 +11,7 @@ from collections.abc import Container
 from typing import Any
 
 from raftplug import codec, core
-from raftplug._base.constants import CONFIGURATION
+from raftplug.base.constants import CONFIGURATION
 from raftplug.errors import Corrupt, InvalidArgument, MalformedMessage
 from raftplug.storage import snapshot_format
 from raftplug.storage.interface import Storage, StoredGroup

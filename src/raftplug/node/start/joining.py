@@ -20,9 +20,9 @@ from itertools import islice
 from typing import Final
 
 from raftplug import codec
-from raftplug._base.constants import PRE_VOTE, PRE_VOTE_RESPONSE, REPLY, REQUEST, TICK, VOTE
-from raftplug._base.ids import Id
-from raftplug._base.protocol import Protocol
+from raftplug.base.constants import PRE_VOTE, PRE_VOTE_RESPONSE, REPLY, REQUEST, TICK, VOTE
+from raftplug.base.ids import Id
+from raftplug.base.protocol import Protocol
 from raftplug.core import Future
 from raftplug.errors import DiskFull, InvalidArgument, WrongDirectory
 from raftplug.identity.decision import ID_IN_USE, decide

@@ -26,14 +26,14 @@ import threading
 from collections.abc import Callable, Collection
 from typing import Final, NamedTuple
 
-from raftplug._base.constants import NEVER
-from raftplug._base.ids import NO_CLUSTER
-from raftplug._util.threads import Job
+from raftplug.base.constants import NEVER
+from raftplug.base.ids import NO_CLUSTER
 from raftplug.identity.facts import Arrival
 from raftplug.identity.observer import LATE_US, SKEW_MS
 from raftplug.identity.verdicts import Remedy
 from raftplug.node.registry.announcements import interval_us
 from raftplug.replica.driver import Driver
+from raftplug.runtime.threads import Job
 from raftplug.storage.residence import read_residence, unrecorded_ms, write_residence
 from raftplug.urls import each_of
 from raftplug.wire.directory_record import MOST_OUTAGES, NodeRecord, RunHistory, read_run_history

@@ -17,7 +17,7 @@ import enum
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
-from raftplug._base.constants import NEVER
+from raftplug.base.constants import NEVER
 from raftplug.node.registry.announcements import Announcements, interval_us
 
 if TYPE_CHECKING:

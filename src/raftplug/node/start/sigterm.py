@@ -13,11 +13,11 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, NamedTuple
 
-from raftplug._base.constants import SESSION_TRANSITION, TRANSITION
-from raftplug._machine.fingerprint import STABLE
-from raftplug._util.threads import Done, Executor, Job
+from raftplug.base.constants import SESSION_TRANSITION, TRANSITION
+from raftplug.machine.fingerprint import STABLE
 from raftplug.node.monitoring.diagnostics import Diagnostics
 from raftplug.replica.driver import Driver
+from raftplug.runtime.threads import Done, Executor, Job
 
 if TYPE_CHECKING:
     from raftplug.core import Log

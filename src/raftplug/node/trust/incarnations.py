@@ -28,8 +28,8 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import NamedTuple
 
-from raftplug._base.constants import DISPLACED, GREETING, INCARNATIONS, INCARNATIONS_WANTED, LIMIT, RENEW
-from raftplug._base.ids import Id, incarnation
+from raftplug.base.constants import DISPLACED, GREETING, INCARNATIONS, INCARNATIONS_WANTED, LIMIT, RENEW
+from raftplug.base.ids import Id, incarnation
 from raftplug.errors import MalformedMessage
 from raftplug.storage.interface import Identity, PeerIncarnation
 from raftplug.wire.frames import Frame

@@ -10,7 +10,7 @@ import logging
 from collections.abc import Callable
 from typing import Final
 
-from raftplug._base.ids import Id, group_number
+from raftplug.base.ids import Id, group_number
 from raftplug.problems import LASTS_S, Problem
 from raftplug.wire.frames import NO_KEY, OTHER_KEY
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from raftplug._base import operations as ops
-from raftplug._base.constants import FRAGMENT, REQUEST, ItemKind, MessageKind
+from raftplug.base import operations as ops
+from raftplug.base.constants import FRAGMENT, REQUEST, ItemKind, MessageKind
 from raftplug.core import decode
 from raftplug.wire import administration as admin
 from raftplug.wire.frames import Item

@@ -11,7 +11,7 @@ import logging
 from dataclasses import dataclass
 from typing import Final
 
-from raftplug._base.ids import Id
+from raftplug.base.ids import Id
 from raftplug.replica.environment import Context
 
 _logger = logging.getLogger("raftplug")

@@ -15,7 +15,7 @@ from __future__ import annotations
 import logging
 from typing import Final
 
-from raftplug._base.constants import NEVER
+from raftplug.base.constants import NEVER
 from raftplug.replica.snapshots.compaction import Compaction
 
 _logger = logging.getLogger("raftplug")

@@ -9,9 +9,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftplug._base.constants import NEVER, SEAL
-from raftplug._base.protocol import REFUSES_EDITED_REPLAYS
-from raftplug._machine.fingerprint import STABLE, Code, is_edit_of
+from raftplug.base.constants import NEVER, SEAL
+from raftplug.base.protocol import REFUSES_EDITED_REPLAYS
+from raftplug.machine.fingerprint import STABLE, Code, is_edit_of
 from raftplug.replica.agreement.entries import Seal
 from raftplug.replica.environment import Context
 

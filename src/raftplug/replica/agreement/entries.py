@@ -14,9 +14,9 @@ from enum import IntEnum
 from struct import Struct
 from typing import Any, Final, NamedTuple
 
-from raftplug._base.constants import FIRST_CHANGING_ACT, SEAL, SEAL_HEAD, SEALING_ACT
-from raftplug._machine.fingerprint import Code
+from raftplug.base.constants import FIRST_CHANGING_ACT, SEAL, SEAL_HEAD, SEALING_ACT
 from raftplug.errors import MalformedMessage
+from raftplug.machine.fingerprint import Code
 
 # The act, the `Sums`, `is_unordered` and the code's id.  The code's label follows.
 _ENTRY: Final = Struct(f"{SEAL_HEAD.format}?8s")

@@ -15,8 +15,8 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from typing import Any, Final, NamedTuple
 
-from raftplug._base.constants import NEVER
-from raftplug._machine.fingerprint import Code
+from raftplug.base.constants import NEVER
+from raftplug.machine.fingerprint import Code
 from raftplug.replica.agreement.entries import Act, Seal, seals_in
 
 NO_CODE: Final = Code(bytes(8), "")

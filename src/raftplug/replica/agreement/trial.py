@@ -10,8 +10,8 @@ import logging
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
-from raftplug._base.constants import NEVER
-from raftplug._machine.apply_context import ApplyContext
+from raftplug.base.constants import NEVER
+from raftplug.machine.apply_context import ApplyContext
 from raftplug.problems import Problem
 from raftplug.replica.environment import Context
 

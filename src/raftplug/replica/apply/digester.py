@@ -14,9 +14,9 @@ from zlib import crc32
 
 import msgpack
 
-from raftplug._base.ids import Name
-from raftplug._util.foreign import message_of, type_name
+from raftplug.base.ids import Name
 from raftplug.core import _cy as cython
+from raftplug.inspection.foreign import message_of, type_name
 
 if not cython.compiled:
     from raftplug.replica.apply.results import Results

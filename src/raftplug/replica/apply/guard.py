@@ -12,10 +12,10 @@ from decimal import Decimal
 from numbers import Real
 from typing import Any, Final, NoReturn
 
-from raftplug._base.constants import NEVER
-from raftplug._base.ids import Name
-from raftplug._util.foreign import described, is_interrupt, short_or_type, type_name
+from raftplug.base.constants import NEVER
+from raftplug.base.ids import Name
 from raftplug.errors import MachineFailed, RaftplugError
+from raftplug.inspection.foreign import described, is_interrupt, short_or_type, type_name
 
 SNAPSHOT_ADVICE: Final = (
     "the stored data is unchanged; start this node with the state machine that made the snapshot, or correct this one"

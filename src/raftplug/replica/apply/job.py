@@ -11,11 +11,11 @@ from collections.abc import Callable
 from threading import get_ident
 from typing import Any
 
-from raftplug._base.ids import Name
-from raftplug._base.statuses import Status
-from raftplug._util.threads import Executor
+from raftplug.base.ids import Name
+from raftplug.base.statuses import Status
 from raftplug.core import _cy as cython
 from raftplug.errors import MachineFailed, Unavailable
+from raftplug.runtime.threads import Executor
 
 if not cython.compiled:
     from raftplug.core import Raft

@@ -16,11 +16,11 @@ from itertools import chain
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from raftplug import codec
-from raftplug._base.constants import HIGHEST
-from raftplug._base.ids import Name
-from raftplug._machine.state_machine import Abilities, Snapshot
-from raftplug._util.foreign import short_or_type, type_name
+from raftplug.base.constants import HIGHEST
+from raftplug.base.ids import Name
 from raftplug.errors import MachineFailed, MalformedMessage, RaftplugError, WrongDirectory
+from raftplug.inspection.foreign import short_or_type, type_name
+from raftplug.machine.state_machine import Abilities, Snapshot
 from raftplug.replica.apply.guard import SNAPSHOT_ADVICE, MachineGuard
 from raftplug.storage.interface import CHECKED, PLAIN, STREAM
 

@@ -26,9 +26,9 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-from raftplug._base.constants import SLOW_US
-from raftplug._util import overhead
+from raftplug.base.constants import SLOW_US
 from raftplug.core import _cy as cython
+from raftplug.runtime import overhead
 
 try:
     import resource
@@ -53,7 +53,7 @@ Used = Callable[[bool], tuple[int, int, int, int]]
 * its CPU time, µs;
 * how many times it has given up the CPU voluntarily;
 * how long it was *held up*, waiting for the GIL or for a processor, µs;
-* its overhead, µs: full garbage collections, plus whatever `raftplug._util.overhead` counts.
+* its overhead, µs: full garbage collections, plus whatever `raftplug.runtime.overhead` counts.
 
 The argument says whether the counters must be exact.  If not, the third may be slightly stale, which saves reading a
 file."""

@@ -20,10 +20,10 @@ import logging
 from array import array
 from typing import Any, Final
 
-from raftplug._base.constants import CLAIM, JOB_ENTRIES, NEVER, SESSION_TRANSITION, TICK, TRANSITION
-from raftplug._base.statuses import Status
-from raftplug._util.foreign import is_a, type_name
+from raftplug.base.constants import CLAIM, JOB_ENTRIES, NEVER, SESSION_TRANSITION, TICK, TRANSITION
+from raftplug.base.statuses import Status
 from raftplug.errors import MachineFailed
+from raftplug.inspection.foreign import is_a, type_name
 from raftplug.replica.apply.applier import Applier
 from raftplug.replica.environment import Context
 from raftplug.storage.interface import StoredGroup

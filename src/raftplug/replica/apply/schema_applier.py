@@ -17,8 +17,8 @@ The stored format calls a schema a *shape*.  Other state machines have no schema
 
 from typing import Any, Final
 
-from raftplug._machine.apply_context import ApplyContext
 from raftplug.core import _cy as cython
+from raftplug.machine.apply_context import ApplyContext
 
 if not cython.compiled:
     from raftplug.replica.apply.guard import MachineGuard

@@ -7,12 +7,12 @@ The `raftplug_transition_state` hook gets the same events afterwards, in the eve
 import logging
 from typing import Any
 
-from raftplug._base.constants import NOOP, SESSION_TRANSITION, TRANSITION
-from raftplug._base.ids import Name
-from raftplug._machine.state_machine import Abilities, TransitionState
-from raftplug._util.foreign import is_interrupt, log_raised
+from raftplug.base.constants import NOOP, SESSION_TRANSITION, TRANSITION
+from raftplug.base.ids import Name
 from raftplug.core import _cy as cython
 from raftplug.errors import MalformedMessage
+from raftplug.inspection.foreign import is_interrupt, log_raised
+from raftplug.machine.state_machine import Abilities, TransitionState
 
 if not cython.compiled:
     from raftplug.core import decode, decode_transition

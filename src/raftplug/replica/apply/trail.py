@@ -14,7 +14,7 @@ from array import array
 from typing import Any
 from zlib import crc32
 
-from raftplug._base.constants import CLAIM, FIRST_CHANGING_ACT, NEVER, SEAL, SESSION_TRANSITION, TICK, TRANSITION
+from raftplug.base.constants import CLAIM, FIRST_CHANGING_ACT, NEVER, SEAL, SESSION_TRANSITION, TICK, TRANSITION
 from raftplug.core import _cy as cython
 
 

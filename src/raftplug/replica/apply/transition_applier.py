@@ -12,12 +12,12 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
-from raftplug._base.constants import FAILED, OK, SESSION_TRANSITION, UNDER_WAY, UNKNOWN
-from raftplug._machine.apply_context import ApplyContext
-from raftplug._machine.state_machine import Abilities
-from raftplug._util.foreign import message_of, type_name
+from raftplug.base.constants import FAILED, OK, SESSION_TRANSITION, UNDER_WAY, UNKNOWN
 from raftplug.core import _cy as cython
 from raftplug.errors import MalformedMessage, TransitionFailed
+from raftplug.inspection.foreign import message_of, type_name
+from raftplug.machine.apply_context import ApplyContext
+from raftplug.machine.state_machine import Abilities
 
 if not cython.compiled:
     from raftplug.core import Sessions, as_reply, decode, decode_transition

@@ -9,9 +9,9 @@ reports the *applied* state itself.  Nothing is queued unless there is a listene
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from raftplug._base.constants import TRANSITION
-from raftplug._machine.state_machine import TransitionAbandonedReason, TransitionState
+from raftplug.base.constants import TRANSITION
 from raftplug.core import _cy as cython
+from raftplug.machine.state_machine import TransitionAbandonedReason, TransitionState
 
 if not cython.compiled:
     from raftplug.core import Raft

@@ -13,9 +13,9 @@ after the version has risen stops, and says what it needs.
 
 from __future__ import annotations
 
-from raftplug._base.constants import SEAL, SESSION_TRANSITION, TICK, TRANSITION
-from raftplug._base.ids import Id
-from raftplug._base.protocol import HAS_SEALS, Protocol
+from raftplug.base.constants import SEAL, SESSION_TRANSITION, TICK, TRANSITION
+from raftplug.base.ids import Id
+from raftplug.base.protocol import HAS_SEALS, Protocol
 from raftplug.replica.environment import Context
 
 

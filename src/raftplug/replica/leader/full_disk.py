@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftplug._base.constants import LEADER, PRE_VOTE_RESPONSE, TIMEOUT_NOW
+from raftplug.base.constants import LEADER, PRE_VOTE_RESPONSE, TIMEOUT_NOW
 from raftplug.replica.leader.stuck import heard
 
 if TYPE_CHECKING:

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from raftplug._base.constants import LEADER, NEVER
+from raftplug.base.constants import LEADER, NEVER
 from raftplug.core import _cy as cython
 from raftplug.errors import InvalidArgument, NotLeader
 

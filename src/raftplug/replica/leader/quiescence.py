@@ -33,9 +33,9 @@ round trip to a quorum.
 from collections.abc import Callable
 from struct import Struct
 
-from raftplug._base.constants import FOLLOWER, LEADER, QUIESCE, QUIESCE_RESPONSE
-from raftplug._base.ids import Id
-from raftplug._base.settings import Settings
+from raftplug.base.constants import FOLLOWER, LEADER, QUIESCE, QUIESCE_RESPONSE
+from raftplug.base.ids import Id
+from raftplug.base.settings import Settings
 from raftplug.core import _cy as cython
 from raftplug.errors import MalformedMessage
 

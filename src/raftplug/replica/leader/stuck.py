@@ -8,9 +8,9 @@ a transfer does not help in that case.  So the state machine's timeout doubles w
 from collections.abc import Iterable
 from typing import Final
 
-from raftplug._base.constants import LEADER, STUCK_TIMEOUTS
-from raftplug._base.ids import Id
-from raftplug._base.settings import Settings
+from raftplug.base.constants import LEADER, STUCK_TIMEOUTS
+from raftplug.base.ids import Id
+from raftplug.base.settings import Settings
 from raftplug.core import _cy as cython
 
 if not cython.compiled:

@@ -7,9 +7,9 @@ from __future__ import annotations
 
 from typing import Final
 
-from raftplug._base.constants import LIMIT, SESSION_CLOSE
-from raftplug._base.operations import RemoveSessions
-from raftplug._base.protocol import KEEPS_NAMED_SESSIONS, TRIMS_SESSIONS
+from raftplug.base.constants import LIMIT, SESSION_CLOSE
+from raftplug.base.operations import RemoveSessions
+from raftplug.base.protocol import KEEPS_NAMED_SESSIONS, TRIMS_SESSIONS
 from raftplug.core import check_name
 from raftplug.core.session_removal import Removal
 from raftplug.errors import InvalidArgument

@@ -12,9 +12,9 @@ version it needs.
 from struct import Struct
 from typing import Final
 
-from raftplug._base.constants import LEADER, MACHINE_VERSION, NEVER
-from raftplug._base.ids import Id
-from raftplug._base.protocol import HAS_SEALS
+from raftplug.base.constants import LEADER, MACHINE_VERSION, NEVER
+from raftplug.base.ids import Id
+from raftplug.base.protocol import HAS_SEALS
 from raftplug.core import _cy as cython
 from raftplug.errors import MalformedMessage
 

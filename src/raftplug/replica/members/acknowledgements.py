@@ -12,8 +12,8 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from raftplug._base.constants import INSTALL, LEADER, STUCK_TIMEOUTS
-from raftplug._base.ids import Id
+from raftplug.base.constants import INSTALL, LEADER, STUCK_TIMEOUTS
+from raftplug.base.ids import Id
 from raftplug.replica.environment import Context
 
 

@@ -15,8 +15,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
-from raftplug._base.constants import GREETING
-from raftplug._base.ids import NO_CLUSTER, Id, cluster_id_of, is_client
+from raftplug.base.constants import GREETING
+from raftplug.base.ids import NO_CLUSTER, Id, cluster_id_of, is_client
 from raftplug.wire.frames import Frame
 
 # The results of `ClusterIdentity.judge`.

@@ -15,8 +15,8 @@ import contextlib
 import logging
 from typing import TYPE_CHECKING
 
-from raftplug._base.constants import DISPLACED, LEADER, NEVER
-from raftplug._base.ids import Id, incarnation
+from raftplug.base.constants import DISPLACED, LEADER, NEVER
+from raftplug.base.ids import Id, incarnation
 from raftplug.errors import ChangeRefused, MalformedMessage, NotLeader, WrongDirectory
 from raftplug.replica.environment import Context
 from raftplug.wire.description import description_of, with_description

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from raftplug._base.ids import Id, listed
+from raftplug.base.ids import Id, listed
 from raftplug.errors import InvalidArgument
 from raftplug.replica.environment import Context
 from raftplug.replica.members.liveness import Liveness

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from raftplug._base.ids import Id
+from raftplug.base.ids import Id
 from raftplug.replica.environment import Context
 
 _ABANDONED_TIMEOUTS: Final = 2  # A probe ends if its request is not retried for this many election timeouts.

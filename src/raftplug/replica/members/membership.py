@@ -15,10 +15,10 @@ from __future__ import annotations
 from collections.abc import Container, Iterable, Sequence
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from raftplug._base.constants import MALFORMED, MOVED, OK, REFUSED_NOT_LEADER, UNKNOWN
-from raftplug._base.ids import Id, as_known, is_client
-from raftplug._base.operations import Administer
-from raftplug._base.statuses import Status
+from raftplug.base.constants import MALFORMED, MOVED, OK, REFUSED_NOT_LEADER, UNKNOWN
+from raftplug.base.ids import Id, as_known, is_client
+from raftplug.base.operations import Administer
+from raftplug.base.statuses import Status
 from raftplug.core.error_texts import no_state
 from raftplug.errors import ChangeRefused, InvalidArgument, NotLeader, Overloaded, WrongDirectory
 from raftplug.replica.environment import Context

@@ -19,7 +19,7 @@ from __future__ import annotations
 import logging
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from raftplug._base.ids import Id, as_known
+from raftplug.base.ids import Id, as_known
 from raftplug.errors import InvalidArgument
 from raftplug.replica.environment import Context
 from raftplug.replica.members.liveness import Liveness

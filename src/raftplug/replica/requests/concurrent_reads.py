@@ -18,9 +18,9 @@ from contextlib import suppress
 from operator import itemgetter
 from typing import Any, Final, NamedTuple
 
-from raftplug._base.constants import LEADER, SESSION_TRANSITION, STALE, TRANSITION
-from raftplug._base.ids import Id
-from raftplug._base.operations import Ask
+from raftplug.base.constants import LEADER, SESSION_TRANSITION, STALE, TRANSITION
+from raftplug.base.ids import Id
+from raftplug.base.operations import Ask
 from raftplug.codec import decode, encode
 from raftplug.replica.environment import Context
 

@@ -12,11 +12,11 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from raftplug._base.constants import FAILED, NEVER, REFUSED_UNAVAILABLE, UNKNOWN
-from raftplug._base.settings import Settings
-from raftplug._machine.state_machine import TransitionState
+from raftplug.base.constants import FAILED, NEVER, REFUSED_UNAVAILABLE, UNKNOWN
+from raftplug.base.settings import Settings
 from raftplug.core import _cy as cython
 from raftplug.errors import NotLeader, OutcomeUnknown, Overloaded, RaftplugError
+from raftplug.machine.state_machine import TransitionState
 
 if not cython.compiled:
     from raftplug.core import Future, Raft

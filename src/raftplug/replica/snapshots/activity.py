@@ -11,7 +11,7 @@ import contextlib
 from bisect import bisect_left
 from typing import Final
 
-from raftplug._base.constants import SESSION_TRANSITION, TRANSITION
+from raftplug.base.constants import SESSION_TRANSITION, TRANSITION
 from raftplug.errors import MalformedMessage, StorageError
 from raftplug.replica.environment import Context
 from raftplug.replica.snapshots.install import Installer

@@ -21,7 +21,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from raftplug._base.constants import NEVER
+from raftplug.base.constants import NEVER
 from raftplug.replica.environment import Context
 from raftplug.replica.snapshots.snapshot_steps import debt_factor
 from raftplug.replica.snapshots.snapshots import Snapshots

@@ -13,8 +13,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from raftplug._base.constants import LEADER, NEVER
-from raftplug._base.operations import ReadIndex
+from raftplug.base.constants import LEADER, NEVER
+from raftplug.base.operations import ReadIndex
 from raftplug.core.error_texts import no_state
 from raftplug.errors import InvalidArgument
 from raftplug.replica.environment import Context

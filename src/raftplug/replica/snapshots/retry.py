@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from raftplug._base.constants import NEVER
+from raftplug.base.constants import NEVER
 
 _FIRST_PAUSE_US: Final = 1_000_000
 _MAX_PAUSE_US: Final = 8_000_000

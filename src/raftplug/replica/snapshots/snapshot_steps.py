@@ -15,13 +15,13 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from raftplug._base.constants import SLOW_US
-from raftplug._base.settings import short_budget_us
-from raftplug._base.statuses import Status
-from raftplug._util.threads import Executor
+from raftplug.base.constants import SLOW_US
+from raftplug.base.settings import short_budget_us
+from raftplug.base.statuses import Status
 from raftplug.errors import Unavailable
 from raftplug.replica.apply.pace import Pace
 from raftplug.replica.environment import Context
+from raftplug.runtime.threads import Executor
 from raftplug.storage.interface import Piece
 from raftplug.storage.snapshot_format import SnapshotBuilder
 

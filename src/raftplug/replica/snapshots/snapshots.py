@@ -20,9 +20,9 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from raftplug._base.constants import NEVER, PIECE
-from raftplug._base.ids import Id
-from raftplug._base.settings import Settings
+from raftplug.base.constants import NEVER, PIECE
+from raftplug.base.ids import Id
+from raftplug.base.settings import Settings
 from raftplug.errors import InvariantViolated, MalformedMessage, StorageError
 from raftplug.replica.snapshots.shortage import Shortage
 from raftplug.storage.interface import Discarded, Incoming, Piece, StoredGroup, StoredSnapshot

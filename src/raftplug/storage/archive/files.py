@@ -22,7 +22,7 @@ from typing import Final, NamedTuple
 from zlib import crc32
 
 from raftplug import core, system
-from raftplug._base.constants import HIGHEST
+from raftplug.base.constants import HIGHEST
 from raftplug.errors import MalformedMessage
 from raftplug.storage import filesystem, modes, owner
 

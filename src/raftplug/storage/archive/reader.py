@@ -13,7 +13,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final, NamedTuple
 
-from raftplug._base.constants import ENTRY_HEADER_BYTES
+from raftplug.base.constants import ENTRY_HEADER_BYTES
 from raftplug.storage.archive.files import (
     CLUSTER_NAME,
     ArchiveFile,

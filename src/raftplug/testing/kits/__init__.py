@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 from unittest import SkipTest
 
-from raftplug._util.foreign import described, is_interrupt, text_of
+from raftplug.inspection.foreign import described, is_interrupt, text_of
 
 __all__ = ["FAILED", "PASSED", "SKIPPED", "Check", "CheckFailed", "Outcome", "run"]
 

@@ -12,12 +12,12 @@ from importlib.util import module_from_spec, spec_from_file_location
 from pathlib import Path
 from typing import Any, cast
 
-from raftplug._machine import machine_factory
-from raftplug._machine.state_machine import keeps_index
-from raftplug._util.foreign import short
 from raftplug.classes.base import Replicated
 from raftplug.classes.keyed.machine import keyed
 from raftplug.errors import InvalidArgument
+from raftplug.inspection.foreign import short
+from raftplug.machine import machine_factory
+from raftplug.machine.state_machine import keeps_index
 from raftplug.plugins import default
 
 

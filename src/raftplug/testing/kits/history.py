@@ -11,14 +11,14 @@ from random import Random
 from typing import Any, Final
 
 from raftplug import codec
-from raftplug._base.constants import NEVER, NOOP, SESSION_OPEN, SESSION_TRANSITION, TRANSITION
-from raftplug._machine.adapters import subject_of
-from raftplug._util.faults import located
-from raftplug._util.foreign import is_interrupt, short, type_name
+from raftplug.base.constants import NEVER, NOOP, SESSION_OPEN, SESSION_TRANSITION, TRANSITION
 from raftplug.classes.keyed.machine import KeyedMachine
 from raftplug.classes.machine import ReplicatedMachine
 from raftplug.core import decode_transition, encode_open, encode_transition
 from raftplug.errors import InvalidArgument
+from raftplug.inspection.faults import located
+from raftplug.inspection.foreign import is_interrupt, short, type_name
+from raftplug.machine.adapters import subject_of
 from raftplug.testing.kits.calls import example_call
 from raftplug.testing.kits.replica import FIRST, TERM, Entry, Replica
 from raftplug.testing.kits.sources import watched

@@ -33,12 +33,12 @@ from typing import Any, Final
 from unittest import SkipTest
 
 from raftplug import codec
-from raftplug._base.constants import FAILED, NEVER, NOOP, SESSION_TRANSITION, TRANSITION
-from raftplug._machine.apply_context import Topic
-from raftplug._machine.state_machine import Wait
-from raftplug._util.faults import noting_place
-from raftplug._util.foreign import short
+from raftplug.base.constants import FAILED, NEVER, NOOP, SESSION_TRANSITION, TRANSITION
 from raftplug.errors import InvalidArgument, StateDamaged
+from raftplug.inspection.faults import noting_place
+from raftplug.inspection.foreign import short
+from raftplug.machine.apply_context import Topic
+from raftplug.machine.state_machine import Wait
 from raftplug.testing.kits import Check, CheckFailed, Seen
 from raftplug.testing.kits.factory import Factory
 from raftplug.testing.kits.history import History, examples, has_example_queries, mistakes, shown, write

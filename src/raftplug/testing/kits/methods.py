@@ -14,16 +14,16 @@ from random import Random
 from typing import Any, Final
 
 from raftplug import codec
-from raftplug._base.constants import FAILED, SESSION_TRANSITION, TRANSITION
-from raftplug._machine.failures import describe, error_of
-from raftplug._util.faults import place_of
-from raftplug._util.foreign import text_of, type_name
+from raftplug.base.constants import FAILED, SESSION_TRANSITION, TRANSITION
 from raftplug.classes.calls import CALL, FIND, TYPED, call_in
 from raftplug.classes.indexes.declaration import index_names
 from raftplug.classes.indexes.search import IndexNotReady
 from raftplug.classes.keyed.machine import KeyedMachine
 from raftplug.classes.machine import ReplicatedMachine
 from raftplug.errors import QueryFailed, ReadOnlyState, TransitionFailed
+from raftplug.inspection.faults import place_of
+from raftplug.inspection.foreign import text_of, type_name
+from raftplug.machine.failures import describe, error_of
 from raftplug.replica.apply.results import call_query
 from raftplug.testing.kits import Seen
 from raftplug.testing.kits.calls import call_of

@@ -9,14 +9,14 @@ from typing import Any, Final
 
 from raftplug import codec
 from raftplug import core as chosen_core
-from raftplug._base.constants import FAILED, NEVER, SESSION_TRANSITION, TICK
-from raftplug._base.settings import Settings
-from raftplug._machine.apply_context import Tick
-from raftplug._machine.failures import error_of
-from raftplug._machine.state_machine import Wait
-from raftplug._util.foreign import short, text_of, type_name
+from raftplug.base.constants import FAILED, NEVER, SESSION_TRANSITION, TICK
+from raftplug.base.settings import Settings
 from raftplug.classes.keyed.machine import KeyedMachine
 from raftplug.errors import TransitionFailed
+from raftplug.inspection.foreign import short, text_of, type_name
+from raftplug.machine.apply_context import Tick
+from raftplug.machine.failures import error_of
+from raftplug.machine.state_machine import Wait
 from raftplug.replica.apply import results
 from raftplug.replica.apply.applier import Applier
 from raftplug.replica.apply.machine_snapshots import MachineSnapshots

@@ -21,8 +21,8 @@ from typing import Any, Final
 from unittest import SkipTest
 from urllib.parse import urlsplit
 
-from raftplug._base.ids import Id
-from raftplug._util.faults import located
+from raftplug.base.ids import Id
+from raftplug.inspection.faults import located
 from raftplug.node.node import Node
 from raftplug.testing.kits import Check, CheckFailed
 from raftplug.testing.nodes import ThreeNodes

@@ -27,7 +27,7 @@ from hashlib import blake2b
 from typing import Any, Final, TypeAlias
 
 from raftplug import core
-from raftplug._base.constants import TRANSITION
+from raftplug.base.constants import TRANSITION
 from raftplug.errors import Corrupt, InvalidArgument, InvariantViolated, StorageError
 from raftplug.storage.interface import (
     Discarded,

@@ -21,13 +21,13 @@ from functools import partial
 from typing import Any, Final
 from unittest import SkipTest
 
-from raftplug._base.ids import Id, is_client, names_digest
-from raftplug._base.settings import Settings
-from raftplug._machine.state_machine import StateMachine
-from raftplug._util.faults import located, noting_place
-from raftplug._util.foreign import short
+from raftplug.base.ids import Id, is_client, names_digest
+from raftplug.base.settings import Settings
 from raftplug.client.client import Client
 from raftplug.errors import RaftplugError
+from raftplug.inspection.faults import located, noting_place
+from raftplug.inspection.foreign import short
+from raftplug.machine.state_machine import StateMachine
 from raftplug.node.node import Node
 from raftplug.plugins import Plugins, default
 from raftplug.testing.kits import Check, CheckFailed, Seen

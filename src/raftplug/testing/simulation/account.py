@@ -9,8 +9,8 @@ from collections import deque
 from dataclasses import dataclass
 from typing import Any
 
-from raftplug._base.constants import CONFIGURATION
-from raftplug._base.ids import Id
+from raftplug.base.constants import CONFIGURATION
+from raftplug.base.ids import Id
 from raftplug.core import Configuration, Raft
 from raftplug.errors import MalformedMessage, RaftplugError
 from raftplug.storage import snapshot_format

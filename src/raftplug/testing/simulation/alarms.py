@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any
 from zlib import crc32
 
 from raftplug import codec
-from raftplug._machine.apply_context import ApplyContext
-from raftplug._machine.state_machine import Snapshot, Wait
+from raftplug.machine.apply_context import ApplyContext
+from raftplug.machine.state_machine import Snapshot, Wait
 from raftplug.testing.simulation.machines import WRONG, DiskRegister, Log, Register, StreamRegister
 
 if TYPE_CHECKING:

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections import Counter
 from typing import Any
 
-from raftplug._base.constants import LEASE, LINEARIZABLE, STALE
-from raftplug._base.ids import Id
+from raftplug.base.constants import LEASE, LINEARIZABLE, STALE
+from raftplug.base.ids import Id
 from raftplug.core import Future
 from raftplug.replica.driver import Driver
 from raftplug.testing import linearizability

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from raftplug._base.constants import NEVER
+from raftplug.base.constants import NEVER
 from raftplug.core import Future
 from raftplug.replica.leader.stuck import TIMEOUTS
 from raftplug.testing.simulation.client import GroupClient

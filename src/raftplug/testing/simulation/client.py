@@ -7,8 +7,8 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from raftplug import codec
-from raftplug._base.constants import LEASE, LINEARIZABLE
-from raftplug._base.ids import Id
+from raftplug.base.constants import LEASE, LINEARIZABLE
+from raftplug.base.ids import Id
 from raftplug.core import Future
 from raftplug.errors import OutcomeUnknown, SessionExpired
 from raftplug.testing.simulation.deadlines import Deadlines

@@ -11,8 +11,8 @@ from collections.abc import Iterable
 from typing import Any
 
 from raftplug import codec
-from raftplug._base.constants import LEADER
-from raftplug._base.ids import Id
+from raftplug.base.constants import LEADER
+from raftplug.base.ids import Id
 from raftplug.core import Future, Raft
 from raftplug.testing.simulation.plan import MS
 from raftplug.testing.simulation.process import NodeProcess

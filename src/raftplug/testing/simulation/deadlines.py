@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from heapq import heappop, heappush
 
-from raftplug._base.ids import Id
+from raftplug.base.ids import Id
 from raftplug.core import Future
 from raftplug.testing.simulation.report import Violation
 

@@ -10,7 +10,7 @@ import random
 from collections.abc import Callable, Sequence
 
 from raftplug.errors import Corrupt, DiskFull, StorageError, StorageFailed
-from raftplug.storage.journal import Journal
+from raftplug.storage.journal.journal import Journal
 from raftplug.storage.outcome_file import OutcomeFile
 from raftplug.storage.row_format import pieces_named_by
 from raftplug.storage.rows import Delete, MemoryRows, Put

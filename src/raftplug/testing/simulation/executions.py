@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from raftplug import codec
-from raftplug._base.ids import Id
+from raftplug.base.ids import Id
 from raftplug.core import Future
 from raftplug.errors import OutcomeUnknown, RaftplugError, TransitionFailed
 from raftplug.testing.simulation.machines import is_wrong

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from itertools import product
 
-from raftplug.storage.files import Files, run
+from raftplug.storage.journal.files import Files, run
 
 BLOCK = 4096
 SECTOR = 512

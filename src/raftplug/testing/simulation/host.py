@@ -7,8 +7,8 @@ from random import Random
 from typing import Any
 
 from raftplug import codec, core
-from raftplug._base.constants import LEADER, NEVER
-from raftplug._base.ids import Id
+from raftplug.base.constants import LEADER, NEVER
+from raftplug.base.ids import Id
 from raftplug.client.assembly import make_loop
 from raftplug.client.loop import ClientLoop
 from raftplug.core import Configuration

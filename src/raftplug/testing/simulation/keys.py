@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from raftplug._base.ids import Id
+from raftplug.base.ids import Id
 from raftplug.testing.simulation.run import Run
 from raftplug.wire.cluster_key import Key
 

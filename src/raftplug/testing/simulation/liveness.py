@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftplug._base.constants import NEVER
+from raftplug.base.constants import NEVER
 from raftplug.core import Future
 from raftplug.testing.simulation.broken import Broken
 from raftplug.testing.simulation.client import GroupClient

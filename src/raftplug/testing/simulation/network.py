@@ -7,8 +7,8 @@ from collections.abc import Callable, Sequence
 from math import log
 from typing import Any
 
-from raftplug._base.constants import NEVER
-from raftplug._base.ids import Id
+from raftplug.base.constants import NEVER
+from raftplug.base.ids import Id
 from raftplug.testing.simulation.disk import flipped
 from raftplug.testing.simulation.plan import MS
 from raftplug.testing.simulation.run import Run

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from raftplug._base.constants import NEVER
-from raftplug._base.ids import Id
+from raftplug.base.constants import NEVER
+from raftplug.base.ids import Id
 from raftplug.core import Raft
 from raftplug.node.monitoring.events import LOST, Event, Subscription, call_for_each
 from raftplug.testing.simulation.disk import SimulatedRows

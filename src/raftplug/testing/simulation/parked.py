@@ -7,10 +7,10 @@ from dataclasses import dataclass
 from typing import Any
 
 from raftplug import codec
-from raftplug._base.constants import LEADER, NEVER, TICK
-from raftplug._machine.state_machine import Wait
+from raftplug.base.constants import LEADER, NEVER, TICK
 from raftplug.core import Future
 from raftplug.errors import QueryFailed
+from raftplug.machine.state_machine import Wait
 from raftplug.replica.driver import Driver
 from raftplug.testing.simulation.alarms import Alarms
 from raftplug.testing.simulation.machines import is_wrong

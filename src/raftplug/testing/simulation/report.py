@@ -6,7 +6,7 @@ from collections import Counter
 from dataclasses import dataclass, field
 from typing import Any
 
-from raftplug._base.ids import Id
+from raftplug.base.ids import Id
 from raftplug.testing import linearizability
 
 PATHS = {

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from raftplug._base.ids import Id
+from raftplug.base.ids import Id
 from raftplug.core import Requester
 from raftplug.node.loop import NodeLoop
 from raftplug.storage.row_format import pieces_named_by

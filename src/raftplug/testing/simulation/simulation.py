@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from raftplug._base.ids import names_digest
+from raftplug.base.ids import names_digest
 from raftplug.testing.simulation.answers import Answers
 from raftplug.testing.simulation.callers import Callers
 from raftplug.testing.simulation.client import GroupClient

@@ -9,9 +9,9 @@ from typing import Any
 from zlib import crc32
 
 from raftplug.errors import StorageError, StorageFailed
-from raftplug.storage import segment
 from raftplug.storage.interface import PeerIncarnation, Write
-from raftplug.storage.journal import Journal
+from raftplug.storage.journal import segment
+from raftplug.storage.journal.journal import Journal
 from raftplug.storage.records import RecordStorage
 from raftplug.storage.rows import Delete, Put, Transactional
 from raftplug.testing.simulation.disk import SimulatedRows, differing_rows, rows_in

@@ -22,9 +22,9 @@ from functools import partial
 from itertools import count
 from typing import TYPE_CHECKING
 
-from raftplug._util.threads import Done, Job, outcome_of, run_here
 from raftplug.node.assembly import Executors
 from raftplug.node.loop_thread import Superseded
+from raftplug.runtime.threads import Done, Job, outcome_of, run_here
 from raftplug.testing.simulation.plan import MS
 from raftplug.testing.simulation.report import Violation
 from raftplug.testing.simulation.world import Component, World

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from raftplug._base.ids import Id
+from raftplug.base.ids import Id
 from raftplug.testing._descriptions import describe_raft
 from raftplug.testing.simulation.report import Violation
 from raftplug.testing.simulation.run import Run

@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple
 
 import hiredis
 
-from raftplug._base.settings import Settings
+from raftplug.base.settings import Settings
 from raftplug.errors import TransportError
 from raftplug.transport.embedded_server import server_version
 from raftplug.transport.redis.errors import (

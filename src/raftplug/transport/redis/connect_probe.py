@@ -11,9 +11,9 @@ import time
 from contextlib import suppress
 from typing import Final
 
-from raftplug._util import threads
 from raftplug.errors import Unavailable
 from raftplug.problems import Problem
+from raftplug.runtime import threads
 from raftplug.transport.redis.errors import Lost, at_server, is_denied
 from raftplug.transport.redis.routes import Route
 

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 import hiredis
 
-from raftplug._base.constants import COMMAND_BYTES, SMALL_BYTES
+from raftplug.base.constants import COMMAND_BYTES, SMALL_BYTES
 from raftplug.core import RedisFastPath, take_sent
 from raftplug.transport.redis.command_kinds import FOR_QUEUED_READS, SENDS_FRAME, UNAWAITED, Command
 from raftplug.transport.redis.compaction import OVERTAKEN

@@ -17,7 +17,7 @@ from typing import Any, Final
 import hiredis
 import redis
 
-from raftplug._util.expiry import expiries
+from raftplug.transport.certificates import expiries
 
 CONNECT_S: Final = 1.0
 """The connect timeout in seconds, unless the URL allows a longer one."""

@@ -13,7 +13,7 @@ from typing import Any
 import hiredis
 import redis
 
-from raftplug._util import threads
+from raftplug.runtime import threads
 from raftplug.transport.redis.wire import READ_BYTES, pack_last
 
 

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from raftplug._base.constants import SMALL_BYTES
+from raftplug.base.constants import SMALL_BYTES
 from raftplug.transport.redis.wire import pack_beginning, pack_last
 
 FRAME_FIELD: Final = b"f"

@@ -9,7 +9,7 @@ A single queue is not enough: if another thread is keeping the GIL busy, the cli
 A queue's lock is held only while waiting for the GIL, so no Python code runs under it.  Included in `_core.pyx`.
 """
 
-from raftplug._util.forks import on_fork
+from raftplug.runtime.forks import on_fork
 
 cdef extern from "pythread.h":
     void *PyThread_allocate_lock()

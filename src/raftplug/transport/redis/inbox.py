@@ -16,7 +16,7 @@ import math
 import os
 from typing import Any, Final
 
-from raftplug._base.ids import Id, is_client
+from raftplug.base.ids import Id, is_client
 from raftplug.problems import LASTS_S
 from raftplug.transport.redis.command_kinds import Command
 from raftplug.transport.redis.frames import LARGE_MAXLEN

@@ -13,7 +13,7 @@ from collections.abc import Callable, Container
 from typing import Any, Final
 
 from raftplug import system
-from raftplug._base.constants import COMMAND_BYTES
+from raftplug.base.constants import COMMAND_BYTES
 from raftplug.transport.redis.command_kinds import UNAWAITED, Command
 from raftplug.transport.redis.errors import Lost
 from raftplug.transport.redis.frames import Frame

@@ -9,7 +9,7 @@ import logging
 from contextlib import suppress
 from typing import Final
 
-from raftplug._base.ids import Id, is_client
+from raftplug.base.ids import Id, is_client
 from raftplug.transport.redis.errors import at_server
 
 _logger = logging.getLogger("raftplug")

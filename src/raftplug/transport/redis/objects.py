@@ -15,8 +15,8 @@ import redis
 from redis.sentinel import SentinelConnectionPool, SentinelManagedConnection
 
 from raftplug import urls
-from raftplug._util.foreign import type_name
 from raftplug.errors import InvalidArgument
+from raftplug.inspection.foreign import type_name
 from raftplug.transport.redis import timeouts
 from raftplug.transport.redis.fake import is_fake
 from raftplug.transport.redis.url import DEFAULT_PORT, ParsedURL, RedisURL, own_arguments

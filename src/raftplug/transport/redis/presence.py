@@ -33,9 +33,9 @@ from typing import Any, Final, NamedTuple
 import hiredis
 
 from raftplug import system
-from raftplug._base.ids import Id
-from raftplug._util import forks, threads
+from raftplug.base.ids import Id
 from raftplug.errors import Unavailable
+from raftplug.runtime import forks, threads
 from raftplug.transport.redis.errors import NO_REDIS, Lost, reply_text
 from raftplug.transport.redis.fake import Bridge
 from raftplug.transport.redis.link import Link

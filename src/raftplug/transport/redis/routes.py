@@ -20,7 +20,7 @@ from typing import Any, Final
 
 import redis
 
-from raftplug._util import fork_gate
+from raftplug.runtime import fork_gate
 from raftplug.transport.redis.errors import (
     OTHER_MACHINE,
     REFUSED,

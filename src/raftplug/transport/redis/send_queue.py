@@ -17,8 +17,8 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final
 
-from raftplug._base.constants import COMMAND_BYTES, LARGEST_MESSAGE, SMALL_BYTES
-from raftplug._base.ids import Id
+from raftplug.base.constants import COMMAND_BYTES, LARGEST_MESSAGE, SMALL_BYTES
+from raftplug.base.ids import Id
 from raftplug.core import pack_command
 from raftplug.transport.redis.command_kinds import Command
 from raftplug.transport.redis.connections import Connections

@@ -10,8 +10,8 @@ from __future__ import annotations
 import contextlib
 from collections import deque
 
-from raftplug._util import threads
 from raftplug.errors import Unavailable
+from raftplug.runtime import threads
 from raftplug.transport.redis.link import Link
 from raftplug.transport.redis.routes import Endpoint, Route
 

@@ -21,8 +21,8 @@ from typing import Any, Final
 
 import redis
 
-from raftplug._util import threads
 from raftplug.errors import Unavailable
+from raftplug.runtime import threads
 from raftplug.transport.redis.errors import ANSWER_S, CONNECT_S, TIMED_OUT, Lost, connect_text
 from raftplug.transport.redis.fake import Bridge
 

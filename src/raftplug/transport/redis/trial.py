@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from raftplug._base.settings import Settings
+from raftplug.base.settings import Settings
 from raftplug.errors import TransportError
 from raftplug.transport.redis.check import Missing, missing_commands
 from raftplug.transport.redis.routes import route

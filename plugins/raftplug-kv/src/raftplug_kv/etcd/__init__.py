@@ -23,7 +23,7 @@ from raftplug_kv.etcd.ranges import Pages, has_pages, small_answer
 from raftplug_kv.etcd.requests import MOST_FILTERS, Json, read, read_watch
 from raftplug_kv.etcd.responses import Responses, code_of, status_of
 from raftplug_kv.etcd.watches import Watches
-from raftplug_kv.machine import QUERIES
+from raftplug_kv.machine.machine import QUERIES
 from raftplug_kv.requests import operations_left
 
 __all__ = [

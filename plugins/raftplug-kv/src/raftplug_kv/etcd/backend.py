@@ -27,7 +27,7 @@ from raftplug_kv.etcd.own_writes import OwnWrites
 from raftplug_kv.etcd.renewals import Renewals
 from raftplug_kv.etcd.requests import Json
 from raftplug_kv.etcd.responses import AuthenticationOff, Responses, Unimplemented
-from raftplug_kv.machine import QUERIES
+from raftplug_kv.machine.machine import QUERIES
 from raftplug_kv.requests import complete
 from raftplug_kv.together import outcome, several
 

@@ -40,7 +40,8 @@ from raftplug.kit.batching import apply_each
 from raftplug.kit.ops import Ops
 from raftplug.kit.state import digest_of, hashed, read_stream, write_stream
 from raftplug_queue.errors import Draining, LeaseExpired
-from raftplug_queue.machine import _old_data, examples, load, moves, requests, values, views
+from raftplug_queue.machine import examples, load, moves, requests, values, views
+from raftplug_queue.machine import old_data as _old_data
 from raftplug_queue.machine.chords import member_key
 from raftplug_queue.machine.expiries import Expiry
 from raftplug_queue.machine.holders import LAZY, UNTIMED, Holder

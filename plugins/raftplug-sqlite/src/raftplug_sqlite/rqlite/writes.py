@@ -10,7 +10,7 @@ from operator import call
 
 from raftplug.outcomes import may_take_effect
 from raftplug_sqlite.client import AsyncDatabase
-from raftplug_sqlite.foreign_keys import plan
+from raftplug_sqlite.client.foreign_keys import plan
 from raftplug_sqlite.results import Result, nothing
 from raftplug_sqlite.rqlite.requests import Statement
 

@@ -23,8 +23,8 @@ from tempfile import TemporaryDirectory
 from typing import Any, Final
 from zlib import crc32
 
-from raftplug._machine.apply_context import ApplyContext
-from raftplug._machine.state_machine import Snapshot, StateMachine, Wait
+from raftplug.machine.apply_context import ApplyContext
+from raftplug.machine.state_machine import Snapshot, StateMachine, Wait
 from raftplug.testing.simulation.deployments.drafts import Draft
 from raftplug.testing.simulation.run import Run
 

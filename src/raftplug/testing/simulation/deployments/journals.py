@@ -14,7 +14,7 @@ from functools import partial
 from itertools import count
 from typing import Any, Final
 
-from raftplug._base.constants import LINEARIZABLE
+from raftplug.base.constants import LINEARIZABLE
 from raftplug.classes.calls import ATOMICALLY, ONCE
 from raftplug.core import Future
 from raftplug.errors import ClusterError, OutcomeUnknown, SessionExpired

@@ -14,7 +14,7 @@ from itertools import count
 from typing import Any
 
 from raftplug import codec
-from raftplug._base.constants import LEASE, LINEARIZABLE
+from raftplug.base.constants import LEASE, LINEARIZABLE
 from raftplug.classes.calls import ATOMICALLY, ONCE, WAIT
 from raftplug.client.loop import ClientLoop
 from raftplug.core import Future

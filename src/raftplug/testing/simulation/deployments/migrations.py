@@ -17,7 +17,7 @@ from itertools import count
 from random import Random
 from typing import Final
 
-from raftplug._base.constants import LINEARIZABLE
+from raftplug.base.constants import LINEARIZABLE
 from raftplug.core import Future
 from raftplug.testing.simulation.deployments.conversions import Schema
 from raftplug.testing.simulation.deployments.editions import Kind

@@ -11,8 +11,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
-from raftplug._base.constants import LINEARIZABLE
-from raftplug._base.operations import operation_of
+from raftplug.base.constants import LINEARIZABLE
+from raftplug.base.operations import operation_of
 from raftplug.core import Future
 from raftplug.errors import QueryFailed
 from raftplug.testing.simulation.deployments.editions import Kind, Rows

@@ -14,9 +14,9 @@ from itertools import count
 from random import Random
 from typing import Any, Final
 
-from raftplug._base.constants import LINEARIZABLE
-from raftplug._machine.adapters import driven
+from raftplug.base.constants import LINEARIZABLE
 from raftplug.core import Future
+from raftplug.machine.adapters import driven
 from raftplug.testing.simulation.deployments.callers import Callers
 from raftplug.testing.simulation.deployments.host import TIMEOUT_MS, Host
 from raftplug.testing.simulation.deployments.load import Client

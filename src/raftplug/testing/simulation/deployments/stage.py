@@ -11,7 +11,7 @@ from contextlib import ExitStack
 from dataclasses import replace
 from typing import Any
 
-from raftplug._base.settings import Settings
+from raftplug.base.settings import Settings
 from raftplug.testing.simulation.deployments.editions import Editions
 from raftplug.testing.simulation.deployments.scenarios import Code, draw
 from raftplug.testing.simulation.network import Network

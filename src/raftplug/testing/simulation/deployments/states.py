@@ -10,9 +10,9 @@ from collections.abc import Iterator
 from dataclasses import is_dataclass
 from typing import Any
 
-from raftplug._base.constants import OK
-from raftplug._machine.adapters import driven
+from raftplug.base.constants import OK
 from raftplug.classes.calls import KEYS, MOST_KEYS
+from raftplug.machine.adapters import driven
 from raftplug.testing.simulation.report import Violation
 
 State = dict[str, Any]

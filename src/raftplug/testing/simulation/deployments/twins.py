@@ -13,7 +13,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
-from raftplug._base.constants import LINEARIZABLE
+from raftplug.base.constants import LINEARIZABLE
 from raftplug.classes.calls import DELETE
 from raftplug.core import Future
 from raftplug.testing.simulation.deployments.editions import Kind

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 
-from raftplug._base.constants import SESSION_TRANSITION, TRANSITION
+from raftplug.base.constants import SESSION_TRANSITION, TRANSITION
 from raftplug.core import Future
 from raftplug.testing.simulation.faults.kind import Kind
 from raftplug.testing.simulation.plan import GROUP, MS

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from raftplug._base.constants import LEADER
-from raftplug.client.restore import fill, restored_cluster
+from raftplug.base.constants import LEADER
 from raftplug.core import Configuration
-from raftplug.node.start.recovery import commit, sole_voter
+from raftplug.offline.recovery import commit, sole_voter
+from raftplug.offline.restore import fill, restored_cluster
 from raftplug.storage.interface import Write
 from raftplug.storage.records import RecordStorage
 from raftplug.storage.snapshot_format import Reader

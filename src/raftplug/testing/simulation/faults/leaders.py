@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 
-from raftplug._base.constants import LEADER, LINEARIZABLE
+from raftplug.base.constants import LEADER, LINEARIZABLE
 from raftplug.errors import RaftplugError
 from raftplug.testing.simulation.faults.kind import Kind
 from raftplug.testing.simulation.plan import MS

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from raftplug._base.ids import Id
-from raftplug._base.operations import operation_of
+from raftplug.base.ids import Id
+from raftplug.base.operations import operation_of
 from raftplug.core import Future
 from raftplug.errors import OutcomeUnknown
 from raftplug.testing.simulation.faults.kind import Kind

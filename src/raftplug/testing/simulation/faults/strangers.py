@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftplug._base.ids import Id
+from raftplug.base.ids import Id
 from raftplug.testing.simulation.faults.kind import Kind
 from raftplug.testing.simulation.plan import MS
 from raftplug.testing.simulation.world import World

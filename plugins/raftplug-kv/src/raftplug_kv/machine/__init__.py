@@ -1,0 +1,1 @@
+"""The state machine, which runs on the replicas.  Start with machine.py."""

@@ -1,0 +1,1 @@
+"""Reads and corrects a group's objects and timers, without their class."""
