@@ -300,7 +300,7 @@ def test_backup_script_prunes_the_archive_up_to_the_oldest_retained_backup(tmp_p
     real = f'exec {shlex.quote(sys.executable)} -m raftplug "$@"'
     program.write_text(f'#!/bin/sh\ncase $1 in backup) cp new "$2" ;; prune) {real} ;; esac\n')
     program.chmod(0o755)
-    command = [Path(__file__).parents[2] / "deploy/raftplug-backup", tmp_path, str(keep), "--config", "raftplug.toml"]
+    command = [Path(__file__).parents[3] / "deploy/raftplug-backup", tmp_path, str(keep), "--config", "raftplug.toml"]
     subprocess.run(command, cwd=tmp_path, env={**os.environ, "PATH": f"{tmp_path}:{os.environ['PATH']}"}, check=True)
     assert listed(archive)[0] == oldest_entry
 

@@ -1,4 +1,4 @@
-"""The warning of a missing SIGTERM handler, whatever happens to the log.  tests/runtime/test_exit.py has real signals."""
+"""The warning of a missing SIGTERM handler, whatever happens to the log.  runtime/test_exit.py has real signals."""
 
 from dataclasses import replace
 

@@ -15,5 +15,5 @@ room.py      which messages may exceed the quota
 views.py     query handlers and gauges
 examples.py  random requests for the contract kit, which tests state machines
 load.py      the typical load for the benchmark
-_old_data.py replays the eviction of bindings, which only the logs of earlier versions contain
+old_data.py  replays the eviction of bindings, which only the logs of earlier versions contain
 """

@@ -40,8 +40,7 @@ from raftplug.kit.batching import apply_each
 from raftplug.kit.ops import Ops
 from raftplug.kit.state import digest_of, hashed, read_stream, write_stream
 from raftplug_queue.errors import Draining, LeaseExpired
-from raftplug_queue.machine import examples, load, moves, requests, values, views
-from raftplug_queue.machine import old_data as _old_data
+from raftplug_queue.machine import examples, load, moves, old_data, requests, values, views
 from raftplug_queue.machine.chords import member_key
 from raftplug_queue.machine.expiries import Expiry
 from raftplug_queue.machine.holders import LAZY, UNTIMED, Holder
@@ -909,7 +908,7 @@ class WorkQueue(QueueState, StateMachine):
             return
         spare = _SPARE_NAMES if has_lease else 0
         if self.agreed < 4:
-            _old_data.bind_with_eviction(self, tube, binding, spare, self._has_clients)
+            old_data.bind_with_eviction(self, tube, binding, spare, self._has_clients)
         elif binding not in self.routes.of_tube.get(tube, ()):
             # Let bindings exceed the quota: a worker declares its queues at startup, and must be able to start in order
             # to empty a full queue.

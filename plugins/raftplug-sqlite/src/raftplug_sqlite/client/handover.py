@@ -16,7 +16,7 @@ from raftplug import Client, Future
 from raftplug.errors import RaftplugError
 from raftplug.kit.closing import finish_before_close
 from raftplug_sqlite.client.leases import LEASE_S
-from raftplug_sqlite.machine.turns import AHEAD_S
+from raftplug_sqlite.results import AHEAD_S
 
 _POSTPONE_S: Final = 0.001
 # The tickets whose rollbacks wait, with their futures.  Only the client's thread uses its list.

@@ -27,8 +27,7 @@ from raftplug_sqlite.client.requests import Requests
 from raftplug_sqlite.client.transaction import Transaction
 from raftplug_sqlite.engine.files import Spool
 from raftplug_sqlite.errors import checked
-from raftplug_sqlite.machine.turns import AHEAD_S
-from raftplug_sqlite.results import Result, failure
+from raftplug_sqlite.results import AHEAD_S, Result, failure
 
 KEPT_BYTES: Final = 128 << 20
 """Up to this many bytes of a result are copied to the client before a cursor returns its first row."""

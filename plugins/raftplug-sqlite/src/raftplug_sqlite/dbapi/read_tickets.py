@@ -20,8 +20,7 @@ from raftplug_sqlite.client.pages import Pages
 from raftplug_sqlite.client.requests import Requests
 from raftplug_sqlite.client.tickets import Tickets, owner
 from raftplug_sqlite.errors import exception_of
-from raftplug_sqlite.machine.turns import FIRST_LOCAL
-from raftplug_sqlite.results import Result, failure
+from raftplug_sqlite.results import FIRST_LOCAL, Result, failure
 
 _READER_WAITS_S = 5.0
 _LOG_WAITS_S = 0.05
