@@ -15,7 +15,7 @@ from raftplug import Settings, cli, urls
 from raftplug.base.settings import OPTIONS
 from raftplug.cli import given_options
 from raftplug.cli.commands import node
-from raftplug.cli.config import Config, without_deployment
+from raftplug.config.config import Config, without_deployment
 from raftplug.errors import InvalidArgument
 from support.processes import invoke, refused, succeeded
 

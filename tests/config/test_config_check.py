@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from raftplug import Node, hookimpl, plugins, system
-from raftplug.cli.config import Config
+from raftplug.config.config import Config
 from raftplug.errors import InvalidArgument
 from support.processes import invoke
 

@@ -22,7 +22,7 @@ from raftplug_primitives import (
     Set,
     Value,
 )
-from raftplug_primitives.callers import process_identity
+from raftplug_primitives.ownership.callers import process_identity
 
 from raftplug.testing import VirtualCluster
 from support.interruptions import TimeLimit, attempts

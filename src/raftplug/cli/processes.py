@@ -9,7 +9,7 @@ import tempfile
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from raftplug.cli.config import without_deployment
+from raftplug.config.config import without_deployment
 from raftplug.runtime.launcher import Launcher, Stop
 
 

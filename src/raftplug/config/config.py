@@ -22,7 +22,7 @@ from raftplug import reading, urls
 from raftplug.base import variables
 from raftplug.base.ids import check_group, parse_id
 from raftplug.base.setting_kinds import check_directory
-from raftplug.base.settings import OPTIONS, Refuse, Settings, read_table, throw
+from raftplug.base.settings import CONFIG_VARIABLE, OPTIONS, Refuse, Settings, read_table, throw
 from raftplug.base.variables import TRANSPORT_OPTIONS
 from raftplug.config.paths import Anchor, Kind
 from raftplug.errors import InvalidArgument
@@ -343,3 +343,9 @@ def _group(name: str, entry: object) -> tuple[str, dict[str, Any]]:
     if not (isinstance(machine, str) and isinstance(options, dict)):
         raise InvalidArgument(f"in {name}, machine must be a string and options a table")
     return machine, options
+
+
+def without_deployment(environ: Mapping[str, str]) -> dict[str, str]:
+    """Return the environment for a throwaway node, without the variables that configure a real deployment."""
+    dropped = {CONFIG_VARIABLE, "RAFTPLUG_ARCHIVE_DIR", *VARIABLES.values()} - {VARIABLES["redis"], VARIABLES["core"]}
+    return {name: value for name, value in environ.items() if name not in dropped}

@@ -4,15 +4,21 @@ raft.py           the Raft rules: elections, log replication, reads, membership 
 configuration.py  a group's members and quorums (`configuration_format.py` decodes and validates them)
 log.py            log, follower progress, messages; compiled: entry.pxi, log.pxi, progress.pxi, message.pxi, ready.pxi
 sessions.py       client sessions: which transitions have been executed, and with what results
+trimmed.py        limits the memory of a named session; session_removal.py is the log entry that removes such sessions
 requester.py      sends proposals and reads to another process, with retries
 bulk.py           submits many requests in batches
 pipeline.py       the proposal queue, and the inner loops that append, execute and answer transitions
 notices.py        delays commit index notifications, in case the next append makes them unnecessary
 durations.py      latency histograms
+meter.py          measures request latencies and counts request errors
+error_texts.py    builds the errors that both cores raise
+stop_signal.py    lets any thread interrupt a watch
+_cy.py            a stand-in for the `cython` module
 future.py         the future of a proposal or read (`future_type.pyi` adds its result type)
 plain.pxi         the compiled version of `raftplug.codec`
 c_helpers.pxi     C helpers for all compiled files; see also c_constants.pxi and crc32.pxi
 manifest.py       the names that a core provides, from this package and from others
+                  (it generates attributes.pyi and core_type.pyi)
 
 This module chooses a core once, on first use: the compiled core if it is installed and matches its source, otherwise
 the Python core.  RAFTPLUG_CORE=cython or RAFTPLUG_CORE=python forces the choice.  Both cores send the same bytes, so a

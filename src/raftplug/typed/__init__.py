@@ -14,4 +14,5 @@ exceptions.py     carries declared exceptions from the state machine to the call
 machine.py        the adapter for a `StateMachine` that declares `Types`
 client.py         `TypedClient`, the caller's side
 earlier.py        decodes values that were stored before their classes were edited
+reloads.py        recognizes classes that a notebook has reloaded
 """

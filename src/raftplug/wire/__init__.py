@@ -16,6 +16,8 @@ lanes.py, window.py  sends large items in fragments, paced to the link's speed
 reply_line.py        makes clients take turns to receive large responses
 remote_caller.py     sends the response to a request; members.py is the member list in a response
 administration.py    the requests that list and change members and groups
+cut.py               the steps of a consistent cut, which a backup sends to the nodes
+overview.py          one node's view of a group, as a row of its summary
 obstacle.py          determines whether a group can acknowledge a write
 releases.py          tracks the protocol version of each process
 leader_news.py       notifies clients of a new leader

@@ -15,6 +15,8 @@ metrics.py      /metrics
 health.py       /healthz, /readyz
 groups.py       reads the status and the gauges of every group
 answers.py      request bodies and error responses
+ranges.py       reads a key range of any size in pages, at one revision
+buffers.py      charges request and response bodies to a memory budget
 page/           the status page at /
 """
 

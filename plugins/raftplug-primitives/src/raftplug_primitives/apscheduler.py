@@ -21,7 +21,7 @@ from apscheduler.schedulers.base import STATE_RUNNING, BaseScheduler
 from raftplug.errors import InvalidArgument, RaftplugError
 from raftplug_primitives.contender import Holder
 from raftplug_primitives.election import AsyncElection, Election
-from raftplug_primitives.tickets import Ticket
+from raftplug_primitives.ownership.tickets import Ticket
 
 __all__ = ["LeaderOnly"]
 

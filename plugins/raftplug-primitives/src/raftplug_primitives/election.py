@@ -16,8 +16,8 @@ from raftplug.kit.guards import Repair, guarded
 from raftplug_primitives.contender import Contender, Holder, holders_of
 from raftplug_primitives.locks import AsyncLock, Lock
 from raftplug_primitives.observer import AsyncObserver, Observer
+from raftplug_primitives.ownership.tickets import Ticket
 from raftplug_primitives.terms import NOT_ASYNC, Term
-from raftplug_primitives.tickets import Ticket
 
 P = ParamSpec("P")
 T = TypeVar("T")

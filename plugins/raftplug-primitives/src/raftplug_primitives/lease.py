@@ -12,9 +12,9 @@ from raftplug.facade import Steps, coroutine, sync
 from raftplug.kit.keepalive import BELIEF, clock
 from raftplug.outcomes import may_take_effect
 from raftplug_primitives.arguments import Duration, check_place, holder_of, seconds_of, ttl_of
-from raftplug_primitives.callers import process_identity
 from raftplug_primitives.errors import NotHeld
 from raftplug_primitives.machine.fields import lease_ticket
+from raftplug_primitives.ownership.callers import process_identity
 from raftplug_primitives.requests import REQUEST_S, proposed, read
 from raftplug_primitives.shares import Claim, changing
 

@@ -47,6 +47,7 @@ parameters.py      checks that stored timers still pass their arguments to the s
 fills.py           adds a schema's defaults to stored objects
 additions.py       adds the running code's defaults instead, during an upgrade or before the first schema
 aside.py           preserves the stored fields that the running code must not see
+undeclared.py      handles stored values whose names the class does not declare yet, or no longer declares
 provisional.py     prevents calls and reads from depending on provisional values
 completeness.py    fails a migration that leaves an object without a new field
 timer_matching.py  matches the timers that `__init__` sets across code changes

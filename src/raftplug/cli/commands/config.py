@@ -18,7 +18,7 @@ from raftplug.base.ids import Id, check_cluster_name
 from raftplug.base.settings import CONFIG_VARIABLE, Settings, load_valid
 from raftplug.cli import options, output
 from raftplug.cli.commands import node
-from raftplug.cli.config import VARIABLES, Config
+from raftplug.config.config import VARIABLES, Config
 from raftplug.errors import InvalidArgument, RaftplugError
 from raftplug.inspection.foreign import described
 from raftplug.machine import machine_factory

@@ -9,4 +9,5 @@ measurements.py  counters and histograms of the node's work
 outages.py       the log lines about groups that have no leader
 overview.py      the node's summary of all groups
 refused_keys.py  the peers that refuse this node's cluster key
+stacks.py        reads the stack of another thread
 """

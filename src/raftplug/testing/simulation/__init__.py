@@ -15,6 +15,7 @@ The modules, from the lowest layer up:
 
 - `report`: the result.  `plan`: the parameters.  `machines`, `alarms`: the state machines.  `files`, `disk`: the files
   and rows of a disk.  `account`: the checks' record of a disk's content.  `deadlines`: futures with their deadlines.
+  `threads`, `storage`: a node's simulated threads and storage.
 - `run`: time, random numbers and the trace.  `network`, `keys`, `executions`, `timeline` and `observer` need only
   `run`, not `world`.
 - `host`: runs a node or a client on the simulated time and network, for both `Simulation` and `Deployment`.

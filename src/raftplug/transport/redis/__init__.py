@@ -17,6 +17,7 @@ The streams:
 Connections, from the top down:
     connections.py    opens and replaces connections; survey.py detects that another server has become the primary
     link.py           tracks the commands in flight on one connection
+    timeouts.py       chooses the connect and reply timeouts
     wire.py           a connection's socket and parser; fake.py gives fakeredis a socket
     routes.py         finds the server that holds a key, and connects to it; login.py chooses the credentials
     url.py            parses the URL; objects.py reads the settings of a redis-py client; validation.py checks files

@@ -1,6 +1,7 @@
 """The commands `raftplug lock`, `raftplug election` and `raftplug primitives`.
 
-job.py runs the job of `raftplug lock run`, and supervisor.py stops it before its lock expires.
+job.py runs the job of `raftplug lock run`, and supervisor.py stops it before its lock expires.  demo.py is
+`raftplug primitives demo`.
 """
 
 from __future__ import annotations

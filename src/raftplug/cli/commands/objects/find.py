@@ -34,11 +34,13 @@ if TYPE_CHECKING:
 def command(
     target: options.Target, timeout: float, as_json: bool, limit: int | None, starts_with: str | None, **given: Any
 ) -> None:
-    """List the keys of the objects whose value in INDEX equals VALUE, or is within bounds.
+    """List the keys of the objects that have a value in an index.
 
-    INDEX is a name that the class passes to `raftplug.indexed`. The keys are sorted by value and then by key, and are
-    printed as by `raftplug objects keys`. They are read in pages, so an object that changes in the meantime may be
-    missed or repeated.
+    INDEX is a name that the class passes to `raftplug.indexed`. An object's value must equal VALUE, or be within the
+    bounds.
+
+    The keys are sorted by value and then by key, and are printed as by `raftplug objects keys`. They are read in pages,
+    so an object that changes in the meantime may be missed or repeated.
 
     A value is read as the type that the index holds: a string, a number, true or false, a UUID, a date or a time in
     ISO 8601 format, a duration in seconds, or bytes in hexadecimal. For an Enum, give a member's value or name.

@@ -18,9 +18,9 @@ from typing import Final
 
 from raftplug import Client
 from raftplug.kit.keepalive import Keepalive
-from raftplug_primitives.callers import Call, Owner, caller, has_ended, running, variable_for
 from raftplug_primitives.errors import NotHeld, NotYours
-from raftplug_primitives.tickets import Ticket, first_to_end
+from raftplug_primitives.ownership.callers import Call, Owner, caller, has_ended, running, variable_for
+from raftplug_primitives.ownership.tickets import Ticket, first_to_end
 
 MAX_ABANDONED: Final = 1_000
 """How many abandoned tickets a lock object keeps for their late releases.  Older ones count as released."""

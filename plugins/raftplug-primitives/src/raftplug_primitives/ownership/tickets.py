@@ -8,7 +8,7 @@ from typing import Any, Final
 from raftplug import Client
 from raftplug.facade import Steps
 from raftplug.kit.keepalive import Hold
-from raftplug_primitives.callers import Owner, caller
+from raftplug_primitives.ownership.callers import Owner, caller
 
 _ID_BYTES: Final = 9  # The encoded size of a ticket id.
 
