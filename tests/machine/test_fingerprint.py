@@ -308,7 +308,7 @@ def test_code_label_names_the_distribution_or_class_and_is_bounded_and_printable
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "name",
-    ["kv.Machine", "primitives.machine.Primitives", "queue.machine.queue.WorkQueue", "sqlite.machine.Machine"],
+    ["kv.Machine", "primitives.Primitives", "queue.machine.queue.WorkQueue", "sqlite.machine.machine.Machine"],
 )
 def test_a_plugin_machine_has_a_constant_fingerprint_unless_a_subclass_overrides_methods(name):
     module, _, name = name.rpartition(".")

@@ -85,9 +85,6 @@ class Single(Workload):
     def open_outbox(self):
         return raftplug.outbox(self.shop)
 
-    def set_up(self):
-        self.failed_timers = 0
-
     def store(self, client, token, padding=""):
         self.proxy(client).add(token + padding)
 
@@ -105,10 +102,10 @@ class Single(Workload):
     def do_failing_timers(self):
         self.shop.hold([f"{self.world.new_name():_<600}" for _ in range(FAILING_TIMERS)])
         self.world.sleep(2)
-        self.failed_timers += FAILING_TIMERS
-        self.world.reach(
-            f"failed timers of {type(self).__name__}", len(self.outbox.failed_timers()) < self.failed_timers
-        )
+        failed = self.outbox.failed_timers()
+        assert len(failed) == FAILING_TIMERS, f"every failed timer must be kept, but only {len(failed)} are"
+        self.world.reach(f"failed timers of {type(self).__name__}")
+        assert self.outbox.discard_failed_timers() == FAILING_TIMERS  # They count against the quota.
 
     def do_idempotent_outage(self):
         """Another process repeats a call, whatever became of it."""
