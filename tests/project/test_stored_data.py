@@ -31,12 +31,15 @@ from support.recorded_data import (
     TIMEOUT_S,
     append_once,
     deposit_once,
+    leases_of,
     machines_of,
     numbers_of,
     write,
 )
+from support.recorded_ledger import Ledger
 
 ACCOUNTS = raftplug.keyed(Account)
+LEDGERS = raftplug.keyed(Ledger)
 
 
 def check_kv(client, parts):
@@ -100,6 +103,33 @@ def check_accounts(client, parts):
     assert [accounts[f"grün {n}"].contents() for n in parts] == [contents_after([n]) for n in parts]
 
 
+def check_ledgers(client, parts):
+    ledgers = raftplug.objects(Ledger, client, TIMEOUT_S)
+    keys = [f"part {n}" for n in parts]
+    assert [list(ledgers.find("total", 111 * n)) for n in parts] == [[key] for key in keys]
+    assert ledgers.count("total") == len(parts)
+    with closing(raftplug.outbox(ledgers)) as outbox:
+        kept = outbox.failed_messages()
+        assert [(each.key, each.body, each.error) for each in kept] == [
+            (f"part {n}", 10 * n, f"grün {n}") for n in parts
+        ]
+        assert outbox.receive_batch(timeout=0) == []
+        if NEW in parts:  # This changes the outbox, so do it last.
+            outbox.ack_batch(kept)
+            assert sorted(each.body for each in outbox.receive_batch(timeout=TIMEOUT_S)) == [100 * n for n in parts]
+
+
+def check_requeued(client, parts):
+    for part in parts:
+        jobs = Jobs(client, f"tube {part}", timeout=TIMEOUT_S)
+        first = jobs.peek("ready")
+        assert (first.body, jobs.stats().ready) == (b"next", 2)
+        if NEW in parts:  # The worker of the last lease acknowledges its message by the old id.
+            late = {"op": "delete", "id": first.id - 1, "lease": leases_of(part)[-1], "ticket": 1, "late": True}
+            assert client.propose(late, TIMEOUT_S)
+            assert (jobs.peek("ready").id, jobs.stats().ready) == (first.id, 1)
+
+
 CHECKS = {
     "kv": check_kv,
     "primitives": check_primitives,
@@ -107,12 +137,16 @@ CHECKS = {
     "sqlite": check_sqlite,
     "account": check_account,
     "accounts": check_accounts,
+    "ledgers": check_ledgers,
+    "requeued": check_requeued,
 }
 
 
 def check(clients, parts):
     for group, client in clients.items():
         CHECKS[group](client, parts)
+    if "ledgers" in clients:
+        assert clients["kv"].read({"op": "get", "key": "removed"}, TIMEOUT_S) == "".join(map(str, parts))
 
 
 def check_and_extend(release, path, ids, parts, restarts=False):
@@ -159,6 +193,7 @@ def test_restored_backup_has_its_contents_and_accepts_writes(release, tmp_path):
 @pytest.mark.parametrize("release", cases(each for each in RELEASES if numbers_of(each) >= (0, 8)))
 def test_log_archive_brings_a_backup_up_to_date(release, tmp_path):
     machines = {"account": f"{__name__}:Account", "accounts": f"{__name__}:ACCOUNTS"}
+    machines |= {"ledgers": f"{__name__}:LEDGERS", "requeued": "queue"}
     groups = [f"--group={group}={machines.get(group, group)}" for group in machines_of(release)]
     restore(unpack(release, tmp_path), "--archive", tmp_path / "archive", *groups)
     check_and_extend(release, tmp_path, ["new"], [IN_SNAPSHOT, IN_LOG])

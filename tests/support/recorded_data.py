@@ -7,6 +7,7 @@ its group had, and must keep writing the same data.  To record a new kind of dat
 from contextlib import closing, contextmanager, suppress
 from decimal import Decimal
 
+import pytest
 import raftplug_sqlite
 from raftplug_kv import KV, DistributedDict
 from raftplug_primitives import Counter, Map, Queue
@@ -96,6 +97,38 @@ def deposit_once(client, part):
     raftplug.idempotent(account, f"part {part}").deposit(part, amount=Decimal(f"{part}.50"))
 
 
+def write_ledgers(client, part):
+    """Leave an acknowledged, a kept and a waiting message in one lane, and have the group skip a call."""
+    ledgers = raftplug.objects(_ledger_class(), client, TIMEOUT_S)
+    ledgers[f"part {part}"].book(part, 10 * part, 100 * part)
+    with closing(raftplug.outbox(ledgers, attempts=1)) as outbox:
+        outbox.ack_batch(outbox.receive_batch(timeout=TIMEOUT_S))
+        outbox.fail(outbox.receive(TIMEOUT_S), f"grün {part}")
+    with pytest.raises(raftplug.errors.TransitionFailed, match="the group has skipped it"):
+        ledgers[f"part {part}"].exhaust_the_stack()
+
+
+def write_requeued(client, part):
+    """Let a message outlive five leases, so that it moves behind another one, and gets a new id."""
+    jobs = Jobs(client, f"tube {part}", timeout=TIMEOUT_S)
+    jobs.put("requeued")
+    jobs.put("next")
+    for lease in leases_of(part):
+        client.propose({"op": "grant", "lease": lease, "ttl": 3600 * 10**6}, TIMEOUT_S)
+        client.propose({"op": "reserve", "lease": lease, "ticket": 1, "tubes": [jobs.tube], "untimed": True}, TIMEOUT_S)
+        client.propose({"op": "revoke", "lease": lease}, TIMEOUT_S)
+
+
+def leases_of(part):
+    return range(10 * part, 10 * part + 5)
+
+
+def _ledger_class():
+    from support.recorded_ledger import Ledger  # Releases before 0.10.0 cannot import it.
+
+    return Ledger
+
+
 def _account_class():
     from support.recorded_account import Account  # Release 0.2.0 cannot import it.
 
@@ -109,6 +142,8 @@ GROUPS = {  # The first release that had the group's state machine, the function
     "sqlite": ("0.2.0", write_sqlite, lambda: "sqlite"),
     "account": ("0.3.0", write_account, lambda: _account_class()()),
     "accounts": ("0.4.0", write_accounts, lambda: raftplug.keyed(_account_class())),
+    "ledgers": ("0.10.0", write_ledgers, lambda: raftplug.keyed(_ledger_class())),
+    "requeued": ("0.10.0", write_requeued, lambda: "queue"),
 }
 
 
@@ -127,9 +162,19 @@ def append_once(url, part):
         client.propose({"op": "append", "key": "parts", "value": str(part)}, TIMEOUT_S, sequence=1)
 
 
+def append_in_removed_session(url, part):
+    """Append to a text key in a named session, and remove the session.  So the next call appends again."""
+    with raftplug.Client(url, "kv", session="removed") as client:
+        client.propose({"op": "append", "key": "removed", "value": str(part)}, TIMEOUT_S, sequence=1)
+    with raftplug.Client(url, "kv") as client:
+        client.remove_session("removed", TIMEOUT_S)
+
+
 def write(url, clients, part):
     """Write a part to each group.  `clients` has a client for each."""
     append_once(url, part)
+    if "ledgers" in clients:
+        append_in_removed_session(url, part)
     for group, client in clients.items():
         _, write_part, _ = GROUPS[group]
         write_part(client, part)
