@@ -179,7 +179,7 @@ def test_map_set_and_queue_send_a_large_write_in_parts(client, applied):
     given, queue = {n: [n] for n in range(10)}, Queue(client, "parts")
     Map(client, "parts").update(given)
     Set(client, "parts").update(given)
-    queue.put_all(given)
+    queue.put_all(list(given))
     assert Map(client, "parts") == given and Set(client, "parts").copy() == set(given)
     assert [queue.get(0) for _ in given] == list(given) and applied() == 3
 
