@@ -52,6 +52,14 @@ MUTANTS = (
         tests=(_STRICT + "follower_that_matches_several_seals_at_once_notices_a_difference_in_any_of_them",),
     ),
     Mutant(
+        "routine: a write that precedes the last seal gets none",
+        ROUTINE,
+        "Routine._awaits_own_seal",
+        "self._scanned",
+        "self._trail.changed",
+        tests=(_STRICT + "write_that_is_logged_before_the_seal_of_another_is_answered_without_waiting_for_a_timer",),
+    ),
+    Mutant(
         "skip: the leader keeps half of the call",
         FAILURE,
         "Failure._resume",

@@ -133,6 +133,20 @@ def test_steady_writes_run_no_housekeeping_on_any_replica(core, monkeypatch):
     assert [value_on(world, id) for id in IDS] == [52] * 3
 
 
+@pytest.mark.parametrize("delay_ms", range(4))
+def test_write_that_is_logged_before_the_seal_of_another_is_answered_without_waiting_for_a_timer(core, delay_ms):
+    world = World(core, machine=Counted, is_strict=True)
+    leader = world.elect()
+    world.result(world.propose(leader, ["add"]))
+    for _ in range(3):
+        world.run(150)
+        first = world.propose(leader, ["add"])
+        world.run(delay_ms)
+        second = world.propose(leader, ["add"])
+        world.until(second.done, milliseconds=10)
+        assert second.result(0) == first.result(0) + 1
+
+
 def test_follower_that_matches_several_seals_at_once_notices_a_difference_in_any_of_them(core):
     world = World(core, machine=Counted, is_strict=True)
     leader = world.elect()
