@@ -25,7 +25,7 @@ from raftplug_primitives import (
 from raftplug_primitives.ownership.callers import process_identity
 
 from raftplug.testing import VirtualCluster
-from support.interruptions import TimeLimit, attempts
+from support.interruptions import Alarm, TimeLimit, attempts
 
 TTL = 3
 
@@ -198,3 +198,20 @@ def test_interrupted_with_block_releases_a_tooz_lock(cluster):
         if lock.is_still_owner():
             assert not has_begun(attempt) and lock.release(), attempt
         assert settles(cluster, seen, 0) and not coordinator._locks, attempt
+
+
+def test_timeout_error_of_a_signal_handler_reaches_a_job_that_waits_for_its_stop(cluster):
+    election, finished = Election(cluster.client, "leader", ttl=3600), []
+
+    def job(stop):
+        try:
+            stop.wait(0.01)  # Warm up: loading and caching at first use are not under test.
+            for attempt in attempts([Alarm]):
+                with attempt:
+                    stop.wait(0.01)
+            finished.append(attempt.number > 1)
+        finally:
+            election.cancel()
+
+    election.keep_running(job)
+    assert finished == [True]

@@ -12,7 +12,9 @@ from kombu.common import Broadcast
 from queue_cluster import kill
 from raftplug_queue.celery.broker import _brokers
 
+from raftplug import Future
 from raftplug.errors import InvalidArgument, OutcomeUnknown
+from support.interruptions import Alarm, attempts
 from support.waiting import wait_until
 
 pytestmark = pytest.mark.process
@@ -171,3 +173,13 @@ def test_prefetched_task_stays_reserved_until_its_worker_is_paused_or_killed(clu
     assert app.control.ping(["lives@test"], timeout=60)
     kill(worker)
     wait_until(lambda: jobs.stats().ready, "the end of the second lease")
+
+
+def test_timeout_error_of_a_signal_handler_reaches_a_caller_that_waits_for_the_broker(cluster):
+    with connect(cluster) as connection:
+        broker = connection.default_channel._broker
+        broker._wait(Future(), 0)  # Warm up: loading and caching at first use are not under test.
+        for attempt in attempts([Alarm]):
+            with attempt:
+                broker._wait(Future(), 0)
+        assert attempt.number > 1

@@ -30,7 +30,7 @@ from raftplug.errors import (
     RaftplugError,
     Unavailable,
 )
-from raftplug.facade import sync
+from raftplug.facade import is_interrupt, sync
 from raftplug.kit.closing import at_exit, cancel_at_exit
 from raftplug.outcomes import set_executed, unconfirmed
 from raftplug.problems import Problem
@@ -170,10 +170,13 @@ class Broker:
         """
         until = time.monotonic() + timeout
         while True:
-            with suppress(TimeoutError):
+            try:
                 if not isinstance(future.exception(min(_PROBE_TIMEOUT_S, timeout)), ClusterError):
                     self._silent_until = 0.0
                 return ""
+            except TimeoutError as error:
+                if is_interrupt(error):
+                    raise
             problems = self.client.transport_problems()
             if time.monotonic() >= until:
                 self._silent_until = time.monotonic() + self.timeout
