@@ -5,7 +5,7 @@ import types
 
 import pytest
 
-from raftplug.classes.stored.contents import Contents
+from raftplug.classes.stored_groups.contents import Contents
 from raftplug.errors import ReadOnlyState
 from support.carts import Driven
 

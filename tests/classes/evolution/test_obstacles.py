@@ -5,7 +5,7 @@ import sys
 import pytest
 
 from raftplug import errors
-from raftplug.classes.stored.contents import Contents
+from raftplug.classes.stored_groups.contents import Contents
 from raftplug.machine.adapters import MigrationFailed
 from support.edited_wallets import RECORDS, Group, class_in, migrate, rows, wallet
 

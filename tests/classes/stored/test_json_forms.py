@@ -20,8 +20,8 @@ from hypothesis import strategies as st
 
 import raftplug
 from raftplug import logged
-from raftplug.classes.stored.contents import Contents
 from raftplug.classes.stored.json_forms import HIDDEN, plain_to_json
+from raftplug.classes.stored_groups.contents import Contents
 from support.carts import Driven
 
 

@@ -6,8 +6,6 @@ decodes the same bytes into a few generic containers, and converts those to JSON
 
 values.py      the generic containers, and their decoders
 json_forms.py  converts the containers to JSON
-additions.py   fills in what code changes have added to a keyed object since its row was written
-contents.py    reads the objects in a group's snapshot
 requests.py    finds the keys that a logged request refers to, for `raftplug log`
 query.py       runs on a node, and encodes one object for `raftplug objects show`
 """

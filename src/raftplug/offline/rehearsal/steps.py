@@ -16,8 +16,8 @@ from raftplug.classes.evolution.undeclared import SUPERSEDED
 from raftplug.classes.evolving import EvolvingState
 from raftplug.classes.keyed.inspected import InspectedMachine
 from raftplug.classes.machine import ReplicatedMachine
-from raftplug.classes.stored.contents import Contents, StoredObject, object_in_plain_data
 from raftplug.classes.stored.values import Body
+from raftplug.classes.stored_groups.contents import Contents, StoredObject, object_in_plain_data
 from raftplug.client.backup import Backup, Progress
 from raftplug.errors import InvalidTransition, MachineFailed, RaftplugError
 from raftplug.machine.adapters import MigrationFailed, subject_of

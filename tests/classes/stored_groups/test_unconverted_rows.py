@@ -6,7 +6,7 @@ from decimal import Decimal
 import pytest
 
 import raftplug
-from raftplug.classes.stored.contents import Contents
+from raftplug.classes.stored_groups.contents import Contents
 from raftplug.errors import UpgradePending
 from support.carts import Cart, Cart2, Driven
 

@@ -14,9 +14,9 @@ from raftplug.classes.keyed.group import GroupState
 from raftplug.classes.keyed.steps import Steps
 from raftplug.classes.snapshots import FORMAT
 from raftplug.classes.store.rows import Frames
-from raftplug.classes.stored.additions import Conversion, conversions
 from raftplug.classes.stored.json_forms import to_json
 from raftplug.classes.stored.values import Body, BodyDecoder, Instance, Pairs, from_plain
+from raftplug.classes.stored_groups.additions import Conversion, conversions
 from raftplug.classes.tracking.nested import TIMER
 from raftplug.errors import InvalidArgument, UpgradePending
 from raftplug.inspection.foreign import short
