@@ -178,6 +178,16 @@ def test_beat_tick_never_returns_a_negative_delay(three):
     scheduler.close()
 
 
+def test_beat_exits_even_if_python_discards_the_system_exit_of_its_signal_handler(three):
+    scheduler = overdue(three, "discarded", "a", "b")
+    scheduler.send_task.side_effect = lambda *_, **__: scheduler.close()  # What is left of Celery's handler.
+    with pytest.raises(SystemExit):
+        tick_until(scheduler, lambda: scheduler.send_task.called)
+    with pytest.raises(SystemExit):
+        scheduler.tick()
+    assert scheduler.send_task.call_count == 1 and scheduler._election.leader() is None
+
+
 def tick_until(scheduler, condition):
     wait_until(lambda: scheduler.tick() is not None and condition(), "the scheduler gets there")
 

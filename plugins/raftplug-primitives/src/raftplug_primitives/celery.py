@@ -88,6 +88,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery ships no types.
         )
         self._ttl = ttl_of(app.conf.get("raftplug_ttl", 10))
         self._client: Client | None = None
+        self._is_closed = False
         self._resend_at: dict[str, float] = {}
         self._followed = 0  # The fencing token of the last leader that this standby has logged.
         super().__init__(app, *arguments, **options)
@@ -107,7 +108,18 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery ships no types.
             self._connect()
 
     def tick(self, *arguments: Any, **options: Any) -> float:
-        """Send a task that is due, or wait to become the leader.  Returns the seconds until the next call."""
+        """Send a task that is due, or wait to become the leader.  Returns the seconds until the next call.
+
+        Raises:
+            SystemExit: `close` was called.  Celery's signal handler raises this itself, but Python discards the
+                exception if the handler interrupts a finalizer, and beat would then campaign again.
+        """
+        delay = 0.0 if self._is_closed else self._tick(*arguments, **options)
+        if self._is_closed:
+            raise SystemExit
+        return delay
+
+    def _tick(self, *arguments: Any, **options: Any) -> float:
         for name, when in list(self._resend_at.items()):
             if time.monotonic() >= when:
                 del self._resend_at[name]
@@ -165,6 +177,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery ships no types.
 
     def close(self) -> None:
         """Resign, so that another process can lead.  Celery may call this twice: in a signal handler, then again."""
+        self._is_closed = True
         super().close()
         self._resign()
 
