@@ -145,7 +145,7 @@ CHECKS = {
 def check(clients, parts):
     for group, client in clients.items():
         CHECKS[group](client, parts)
-    if "ledgers" in clients:
+    if "ledgers" in clients:  # Only recordings with this group have a removed session.
         assert clients["kv"].read({"op": "get", "key": "removed"}, TIMEOUT_S) == "".join(map(str, parts))
 
 

@@ -173,7 +173,7 @@ def append_in_removed_session(url, part):
 def write(url, clients, part):
     """Write a part to each group.  `clients` has a client for each."""
     append_once(url, part)
-    if "ledgers" in clients:
+    if "ledgers" in clients:  # This group and `remove_session` both date from release 0.10.0.
         append_in_removed_session(url, part)
     for group, client in clients.items():
         _, write_part, _ = GROUPS[group]
