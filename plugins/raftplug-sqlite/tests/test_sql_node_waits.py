@@ -50,7 +50,7 @@ def test_waiting_writes_on_a_node_time_out_or_succeed_without_a_thread(node, ope
     (blocker := open_one()).execute("begin immediate")
     with pytest.raises(sqlite3.OperationalError, match="database is locked"):
         Database(node, timeout=0.2).begin()
-    monkeypatch.setattr(requests, "_block_on", lambda *_: pytest.fail("the wait blocks the event loop"))
+    monkeypatch.setattr(requests, "wait_done", lambda *_: pytest.fail("the wait blocks the event loop"))
     asyncio.run(write(blocker))
     assert new_threads == []
     assert blocker.execute("select count(*) from t").fetchall() == [(2,)]

@@ -30,7 +30,7 @@ from raftplug.errors import (
     RaftplugError,
     Unavailable,
 )
-from raftplug.facade import is_interrupt, sync
+from raftplug.facade import sync, wait_done
 from raftplug.kit.closing import at_exit, cancel_at_exit
 from raftplug.outcomes import set_executed, unconfirmed
 from raftplug.problems import Problem
@@ -169,14 +169,7 @@ class Broker:
         With `is_brief`, give up before the timeout if the queue is known to be down.
         """
         until = time.monotonic() + timeout
-        while True:
-            try:
-                if not isinstance(future.exception(min(_PROBE_TIMEOUT_S, timeout)), ClusterError):
-                    self._silent_until = 0.0
-                return ""
-            except TimeoutError as error:
-                if is_interrupt(error):
-                    raise
+        while not wait_done(future, min(_PROBE_TIMEOUT_S, timeout)):
             problems = self.client.transport_problems()
             if time.monotonic() >= until:
                 self._silent_until = time.monotonic() + self.timeout
@@ -185,6 +178,9 @@ class Broker:
             ):
                 continue
             return "; ".join(problems) or _SILENT.format(self.place.group)
+        if not isinstance(future.exception(), ClusterError):
+            self._silent_until = 0.0
+        return ""
 
     @stalls.waiting
     def _call(self, send: Callable[[float], Future], timeout: float | None = None) -> Any:

@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from raftplug import Client, Consistency, Future, Node, arguments
 from raftplug.errors import TransitionFailed, Unavailable
-from raftplug.facade import Steps, is_interrupt
+from raftplug.facade import Steps, wait_done
 from raftplug_sqlite.client.leases import LEASE_S
 from raftplug_sqlite.results import Result
 
@@ -119,7 +119,7 @@ class Requests:
             finally:
                 timer.cancel()
         else:
-            _block_on(future, seconds)
+            wait_done(future, seconds)
         return bool(future.done())
 
 
@@ -134,12 +134,3 @@ def _woken_by(future: Any) -> tuple[Future[None], Callable[..., None]]:
 
     future.when_done(wake)
     return woken, wake
-
-
-def _block_on(future: Any, seconds: float) -> None:
-    """Block until `future` is done, but for at most `seconds`."""
-    try:
-        future.exception(seconds)
-    except TimeoutError as error:
-        if is_interrupt(error):  # Raised by the program's signal handler.
-            raise
