@@ -2,6 +2,7 @@
 
 import os
 import signal
+import threading
 import time
 
 import pytest
@@ -11,6 +12,7 @@ from kombu import Connection, Exchange, Queue
 from kombu.common import Broadcast
 from queue_cluster import kill
 from raftplug_queue.celery.broker import _brokers
+from raftplug_queue.celery.transport import _Bell
 
 from raftplug import Future
 from raftplug.errors import InvalidArgument, OutcomeUnknown
@@ -183,3 +185,24 @@ def test_timeout_error_of_a_signal_handler_reaches_a_caller_that_waits_for_the_b
             with attempt:
                 broker._wait(Future(), 0)
         assert attempt.number > 1
+
+
+def test_timeout_error_of_a_signal_handler_reaches_a_consumer_that_waits_for_a_message():
+    def handler(*_):
+        raise Alarm
+
+    bell = _Bell()
+    alarm = threading.Timer(0.05, signal.pthread_kill, (threading.get_ident(), signal.SIGUSR1))
+    before = signal.signal(signal.SIGUSR1, handler)
+    try:
+        with pytest.raises(Alarm):
+            alarm.start()
+            bell.wait(60)
+    finally:
+        alarm.join()
+        signal.signal(signal.SIGUSR1, before)
+
+
+@pytest.mark.parametrize("timeout", [0, 0.01])
+def test_wait_for_a_message_ends_without_an_error_at_its_own_timeout(timeout):
+    assert _Bell().wait(timeout) is None

@@ -18,6 +18,7 @@ from raftplug.node.monitoring.events import KINDS, LOST, Event, Events, Subscrip
 from raftplug.plugins import Plugins
 from raftplug.transport.embedded_server import EmbeddedServer
 from support import servers
+from support.interruptions import Alarm, attempts
 from support.processes import PEERS, Cluster, succeeded
 from support.processes import cluster as cluster
 from support.processes import server as server
@@ -64,6 +65,15 @@ def test_full_subscription_drops_the_oldest_events_and_reports_their_count() -> 
 
 def test_subscription_get_returns_none_after_its_timeout() -> None:
     assert Subscription("n1").get(0.01) is None
+
+
+def test_timeout_error_of_a_signal_handler_reaches_a_caller_that_waits_for_an_event() -> None:
+    subscription = Subscription("n1")
+    subscription.get(0.01)  # Warm up: loading and caching at first use are not under test.
+    for attempt in attempts([Alarm]):
+        with attempt:
+            subscription.get(0.01)
+    assert attempt.number > 1
 
 
 def test_full_subscription_reports_lost_events_only_once() -> None:

@@ -23,6 +23,7 @@ from raftplug.arguments import seconds, whole
 from raftplug.base.ids import Id
 from raftplug.core import Future, encode
 from raftplug.errors import InvalidArgument, InvalidTransition, Unavailable
+from raftplug.facade import wait_done
 from raftplug.inspection.foreign import log_raised, short, type_name
 from raftplug.plugins import Plugins
 from raftplug.runtime import forks, threads
@@ -126,9 +127,7 @@ class Subscription(OfOneProcess):
         limit = seconds(timeout, past=True)
         until = None if limit is None else time.monotonic() + limit
         while isinstance(taken := self._take(), Future):
-            try:
-                taken.result(None if until is None else max(0.0, until - time.monotonic()))
-            except TimeoutError:
+            if not wait_done(taken, None if until is None else max(0.0, until - time.monotonic())):
                 return None
         return taken
 

@@ -14,6 +14,7 @@ from kombu.transport import virtual
 
 import raftplug
 from raftplug.errors import ClusterError, Unavailable
+from raftplug.facade import is_interrupt
 from raftplug_queue.celery import publishing, tools
 from raftplug_queue.celery.broker import broker_of
 from raftplug_queue.celery.channel import Channel, Declared
@@ -43,8 +44,11 @@ class _Bell:
 
     def wait(self, timeout: float) -> None:
         self.reader.settimeout(timeout)
-        with suppress(TimeoutError, BlockingIOError):
+        try:
             self.reader.recv(4096)
+        except (TimeoutError, BlockingIOError) as error:
+            if is_interrupt(error):
+                raise
 
 
 class Transport(virtual.Transport):  # type: ignore[misc]  # kombu ships no types.
