@@ -191,13 +191,16 @@ def test_timeout_error_of_a_signal_handler_reaches_a_consumer_that_waits_for_a_m
     def handler(*_):
         raise Alarm
 
+    def wait_for_the_alarm():
+        alarm.start()
+        bell.wait(60)
+
     bell = _Bell()
     alarm = threading.Timer(0.05, signal.pthread_kill, (threading.get_ident(), signal.SIGUSR1))
     before = signal.signal(signal.SIGUSR1, handler)
     try:
         with pytest.raises(Alarm):
-            alarm.start()
-            bell.wait(60)
+            wait_for_the_alarm()
     finally:
         alarm.join()
         signal.signal(signal.SIGUSR1, before)
