@@ -81,6 +81,7 @@ def test_a_plugins_service_without_a_listener_does_not_bypass_the_key(own_servic
     assert "the cluster has a key" in errors(SERVE=f"{url}?tokens=&insecure=no", KEY_FILE="cluster.key")
     assert "option insecure" in errors(SERVE=f"{url}?insecure=maybe", KEY_FILE="cluster.key")
     assert not errors(SERVE=f"{url}?insecure=yes", KEY_FILE="cluster.key")
+    assert not errors(SERVE=f"{url}?clients=ca.pem", KEY_FILE="cluster.key")
     with pytest.raises(InvalidArgument, match="the cluster has a key"):
         Node("n1", url="memory://own", data_dir="n1", state_machine=Sum(), key=CLUSTER_KEY, serve=[url])
 
@@ -192,6 +193,21 @@ def test_a_scripts_own_variable_is_no_misspelling_if_the_flag_is_given(run, comm
     variables = {f"RAFTPLUG_{variable}": value, "RAFTPLUG_REDIS": f"{REFUSED_URL}/db1"}
     refused(run(*command, **variables), 2, "unknown variable")
     refused(run(*command, flag, value, **variables), 2, "the database must be a number")
+
+
+@pytest.mark.parametrize(
+    "variables",
+    [
+        {"KEYFILE": " "},
+        {"KEY": "x", "KEY_FILE": "cluster.key"},
+        {"KEY": "x", "CLUSTER_KEY": CLUSTER_KEY},
+    ],
+)
+def test_a_blank_variable_or_one_named_key_beside_a_real_key_is_no_misspelling(variables, monkeypatch):
+    assert not errors(**variables)
+    for name, value in variables.items():
+        monkeypatch.setenv(f"RAFTPLUG_{name}", value)
+    Client(REFUSED_URL).close()
 
 
 def test_a_variable_that_the_file_refers_to_is_not_taken_for_a_misspelling(tmp_path):

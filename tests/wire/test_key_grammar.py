@@ -110,3 +110,18 @@ def test_binary_bytes_and_signing_bytes_are_one_key_as_they_are():
     binary = [chance.randbytes(chance.randint(16, 64)) for _ in range(200)]
     for data in (*binary, b"ab" * 16, b"ab" * 16 + b"\n"):
         assert [key.secret for key in cluster_keys(data)] == [secret_of(data)]
+
+
+@pytest.mark.parametrize("separator", [" ", ",", ", "])
+def test_a_signing_key_after_a_revocation_on_its_line_is_refused(readers, separator):
+    old, new = (random.Random(seed).randbytes(32).hex() for seed in (6, 7))
+    for read in readers:
+        with pytest.raises(InvalidArgument, match="each revocation on a line of its own"):
+            read(f"{old}\nrevoke:web{separator}{new}")
+
+
+@pytest.mark.parametrize(("text", "count"), [("revoke:web", 0), (",".join(each * 32 for each in "abc"), 3)])
+def test_a_file_with_no_key_or_three_is_refused_by_its_name(tmp_path, text, count):
+    (tmp_path / "cluster.key").write_text(text)
+    with pytest.raises(InvalidArgument, match=rf"cluster\.key: give one key, or two during a rotation, not {count}"):
+        read_key_file(tmp_path / "cluster.key")
