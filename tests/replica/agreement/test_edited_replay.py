@@ -85,6 +85,12 @@ def test_edit_that_adds_a_digest_is_refused_too(tmp_path):
         assert_refused(site.start("n1", groups={"a": DoubledAndDigested}))
 
 
+def test_edit_is_refused_if_the_node_no_longer_computes_digests(tmp_path):
+    with alone(tmp_path, Digested) as site:
+        write_and_kill(site.start("n1"), "n1")
+        assert_refused(site.start("n1", groups={"a": DoubledAndDigested}, settings=Settings(digest_entries=0)))
+
+
 def test_accept_changed_outcomes_lets_edited_code_replay(tmp_path):
     with alone(tmp_path) as site:
         write_and_kill(site.start("n1"), "n1")
@@ -94,8 +100,12 @@ def test_accept_changed_outcomes_lets_edited_code_replay(tmp_path):
 
 @pytest.mark.parametrize(
     ("old", "new", "settings"),
-    [(Digested, Reworded, {}), (Prices, Digested, {"snapshot_entries": 0})],
-    ids=["with a digest", "without snapshots"],
+    [
+        (Digested, Reworded, {}),
+        (Digested, Reworded, {"strict_outcomes": 0}),
+        (Prices, Digested, {"snapshot_entries": 0}),
+    ],
+    ids=["with a digest", "with a digest under a grant", "without snapshots"],
 )
 def test_harmless_edit_replays(tmp_path, old, new, settings):
     with alone(tmp_path, old, **settings) as site:
