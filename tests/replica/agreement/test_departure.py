@@ -137,6 +137,16 @@ def test_sole_voter_announces_its_shutdown_to_the_group_only_if_it_has_a_learner
 
 
 @pytest.mark.slow_cases
+def test_shutdown_saves_the_state_although_a_backup_has_asked_for_a_later_one(core):
+    fleet = Fleet(core)
+    fleet.add(1)
+    fleet.run(500)
+    driver = fleet.driver(fleet.followers[0])
+    driver.compaction.want(driver.applied + 100)
+    stop_under_writes(fleet, fleet.followers[0])
+    assert driver.raft.snapshot_index == driver.applied
+
+
 def test_shutdown_does_not_wait_for_outcome_agreement_without_a_quorum_or_with_stable_transitions(core):
     class Stable(Bank):
         stable_transitions = True
