@@ -316,3 +316,11 @@ def test_replica_keeps_a_bounded_number_of_cuts_and_never_renews_a_pause(site):
     for number in range(cuts._MAX_CUTS):
         ask(bytes([number]), Step.TAKE)
     assert ask(b"first", Step.RESUME) == {"a": None}
+
+
+def test_end_of_one_backups_pause_leaves_the_pause_of_another(site):
+    admin = site.client("a")._admin()
+    for id, step in ((b"first", Step.PAUSE), (b"second", Step.PAUSE), (b"first", Step.RESUME)):
+        admin.ask_node("n1", cut.Cut(id, step.value, ["a"], 2_000), 5).result()
+    site.relay("a", "b")
+    assert 1.9 < site.longest_s < 2.1
