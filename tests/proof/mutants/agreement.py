@@ -7,7 +7,6 @@ REPORTS = "replica/agreement/reports.py"
 TESTS = (
     "tests/replica/agreement/test_agreement.py::test_last_leader_with_old_code_yields_to_the_majority_even_if_a_member_is_down",
     "tests/replica/agreement/test_agreement.py::test_leader_whose_code_is_in_the_minority_leaves_pending_entries_to_the_majoritys_code",
-    "tests/replica/agreement/test_agreement.py::test_strict_outcomes_covers_a_backlog_of_500_writes_with_at_most_five_checksum_entries",
     "tests/replica/agreement/test_agreement.py::test_stale_reads_on_a_follower_with_edited_code_never_return_its_own_differing_results",
 )
 
@@ -107,10 +106,19 @@ MUTANTS += tuple(
             "self._raft.role != LEADER",
         ),
         ("yield: codes are not passed on", REPORTS, "Reports._send", "self._plain_codes()", "[]"),
-        ("batch: a seal for each job", SEALER, "Sealer._extends_batch", "change <= self._batch_last", "False"),
     )
 )
 MUTANTS += (
+    Mutant(
+        "batch: a seal for each job",
+        SEALER,
+        "Sealer._extends_batch",
+        "change <= self._batch_last",
+        "False",
+        tests=(
+            "tests/replica/agreement/test_sealer.py::test_leader_logs_a_batchs_checksums_after_its_original_entries_or_after_one_heartbeat",
+        ),
+    ),
     Mutant(
         "hold: results of a replaced state are shown",
         "replica/execution.py",
