@@ -19,3 +19,10 @@ def test_each_script_of_the_long_ci_runs_can_be_imported(script):
     program = f"import sys; sys.path[0] = sys.argv[1]; import {path.stem}"
     done = subprocess.run([sys.executable, "-c", program, path.parent], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.skipif(not LONG.exists(), reason="an sdist has no CI scripts")
+def test_each_test_file_that_the_long_ci_runs_name_exists():
+    text = LONG.read_text() + LONG.with_name("pythons").read_text()
+    files = re.findall(r"(?:tests|plugins)/[\w/-]+\.py", text)
+    assert files and [file for file in files if not (ROOT / file).exists()] == []
