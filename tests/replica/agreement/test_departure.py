@@ -136,17 +136,21 @@ def test_sole_voter_announces_its_shutdown_to_the_group_only_if_it_has_a_learner
     assert a.verifier.is_leaving == leaves
 
 
-@pytest.mark.slow_cases
-def test_shutdown_saves_the_state_although_a_backup_has_asked_for_a_later_one(core):
+@pytest.mark.parametrize("is_frozen", [False, True])
+def test_shutdown_saves_the_state_although_a_backup_asks_for_a_later_one(core, is_frozen):
     fleet = Fleet(core)
     fleet.add(1)
     fleet.run(500)
-    driver = fleet.driver(fleet.followers[0])
+    driver, shutdown = fleet.driver(fleet.followers[0]), Shutdown(fleet.nodes[fleet.followers[0]])
+    while is_frozen and not shutdown.step() and not driver.replica_status.has(Status.STOPPING):
+        fleet.run(1)
+    assert not driver.raft.snapshot_index
     driver.compaction.want(driver.applied + 100)
-    stop_under_writes(fleet, fleet.followers[0])
-    assert driver.raft.snapshot_index == driver.applied
+    fleet.until(shutdown.step)
+    assert not shutdown.unsaved and driver.raft.snapshot_index == driver.applied
 
 
+@pytest.mark.slow_cases
 def test_shutdown_does_not_wait_for_outcome_agreement_without_a_quorum_or_with_stable_transitions(core):
     class Stable(Bank):
         stable_transitions = True
