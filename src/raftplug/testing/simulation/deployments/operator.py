@@ -61,10 +61,21 @@ class Operator:
         if not was_quiet and stage.poll(2_000, attempt):
             return
         stage.quiet = True
-        is_met = stage.poll(PATIENCE_MS, attempt)
+        is_met = stage.poll(PATIENCE_MS + self._longest_replay_ms(), attempt)
         stage.quiet = was_quiet
         if not is_met:
             raise self.stalled(what)
+
+    def _longest_replay_ms(self) -> int:
+        """Return how long a state machine without snapshots may take to replay its log, which grows without a bound.
+
+        A job ends at each seal, so every entry may need its own.
+        """
+        setup = self._stage.setup
+        if setup.kind is not Kind.NO_SNAPSHOTS:
+            return 0
+        entries: int = max(host.status().get("last", 0) for host in self._hosts)
+        return entries * setup.apply_us // MS
 
     def stalled(self, what: str) -> Stalled:
         """Trace the state of each node, and return the error for an expectation that was not met."""
