@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack, ExitStack, closing
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any
+from typing import Any, ClassVar
 
 import click
 from beside_etcd.peers import free_ports
@@ -80,8 +80,11 @@ class System:
 class Raftplug(System):
     """Keyed objects over one Redis, with default settings."""
 
+    environment: ClassVar[dict[str, str]] = {}
+
     async def start(self) -> None:
-        cluster = await asyncio.to_thread(three_nodes, self.stack.enter_context(ExitStack()), "classes.cart", "carts")
+        stack = self.stack.enter_context(ExitStack())
+        cluster = await asyncio.to_thread(three_nodes, stack, "classes.cart", "carts", **self.environment)
         self.url, self.pids, self.version = cluster.url, pids_of(cluster), f"raftplug {raftplug.__version__}"
         self._client = cluster.client
         self._objects = raftplug.async_objects(Cart, self._client, PATIENCE_S)
@@ -111,6 +114,12 @@ class Raftplug(System):
         if not all(each.get("metrics") for each in nodes):  # On a busy host, a node may seem unreachable.
             return 0, 0
         return sum(each["last"] for each in nodes), sum(sum(each["metrics"]["disk"]["counts"]) for each in nodes)
+
+
+class OneCommit(Raftplug):
+    """Keyed objects that answer before the outcome is sealed, which shows the cost of the second commit."""
+
+    environment: ClassVar[dict[str, str]] = {"RAFTPLUG_STRICT_OUTCOMES": "false"}
 
 
 def postgres_programs() -> Path | None:
@@ -274,4 +283,9 @@ class Statement(Postgres):
         return lambda key, name: cursor.execute(Statement.ADD, [key, name]).fetchone()[0]
 
 
-SYSTEMS: dict[str, type[System]] = {"raftplug": Raftplug, "transaction": Transaction, "statement": Statement}
+SYSTEMS: dict[str, type[System]] = {
+    "raftplug": Raftplug,
+    "one_commit": OneCommit,
+    "transaction": Transaction,
+    "statement": Statement,
+}

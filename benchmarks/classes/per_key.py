@@ -13,7 +13,8 @@ A call adds one of eight items to a cart, and returns its count.  One asyncio pr
     large     64 in flight, among 500,000 carts, of which that cache holds about an eighth
 
 `transaction` and `statement` are PostgreSQL with the logic in Python and in SQL.  A peer that is not installed is
-skipped.  Each round runs the systems in a random order.  It prints medians; the JSON has every run.
+skipped.  `one_commit` is raftplug with `strict_outcomes` off, and runs only if you name it.  Each round runs the
+systems in a random order.  It prints medians; the JSON has every run.
 
     cpu_us               of a call, in the callers and all servers; caller_cpu_us is the callers' part
     entries_per_commit   how many log entries a raftplug node writes with one sync, those of logged time included
@@ -47,6 +48,7 @@ from common.hosting import ask, cpu_s
 from classes.cart_systems import ITEMS, SYSTEMS, System
 
 CARTS = 50_000
+COMPARED = ["raftplug", "transaction", "statement"]
 AUTOGROUP = Path("/proc/sys/kernel/sched_autogroup_enabled")
 COLUMNS = ("per_s", "p50_ms", "p99_ms", "cpu_us", "caller_cpu_us", "entries_per_commit")
 
@@ -180,7 +182,7 @@ async def measure(
 
 @click.command(context_settings={"show_default": True})
 @click.option("--load", "loads", type=click.Choice([*LOADS]), multiple=True, default=[*LOADS], help="Repeatable.")
-@click.option("--system", "names", type=click.Choice([*SYSTEMS]), multiple=True, default=[*SYSTEMS], help="Repeatable.")
+@click.option("--system", "names", type=click.Choice([*SYSTEMS]), multiple=True, default=COMPARED, help="Repeatable.")
 @click.option("--rounds", type=click.IntRange(1), default=5, help="Runs of each load on each system.")
 @click.option("--seconds", type=click.FloatRange(0), default=3.0, help="Duration of each run.")
 @click.option("--busy", type=click.IntRange(0), default=0, help="Processes that spin during the runs.")

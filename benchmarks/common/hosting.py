@@ -26,13 +26,13 @@ def plugin_path(directory: Path, module: str) -> str:
     return os.pathsep.join(filter(None, (str(directory), str(Path(__file__).parents[1]), os.environ.get("PYTHONPATH"))))
 
 
-def three_nodes(stack: ExitStack, module: str, machine: str) -> NodeProcesses:
-    """A cluster with a leader, which ends with the stack."""
+def three_nodes(stack: ExitStack, module: str, machine: str, **environment: str) -> NodeProcesses:
+    """A cluster with a leader, which ends with the stack.  Its nodes get the variables in `environment`."""
     server = stack.enter_context(EmbeddedServer(real=True))
     cluster = stack.enter_context(NodeProcesses(machine, (), url=server.url))
     path = plugin_path(cluster.directory, module)
     for id in IDS:
-        cluster.start(id, "--bootstrap", "--peers", ",".join(IDS), PYTHONPATH=path)
+        cluster.start(id, "--bootstrap", "--peers", ",".join(IDS), PYTHONPATH=path, **environment)
     cluster.wait_for(*IDS)
     cluster.client.members(60)
     return cluster
