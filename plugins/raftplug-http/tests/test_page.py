@@ -255,7 +255,8 @@ def test_page_reports_that_redis_has_reached_maxmemory(tmp_path: Path, browser: 
                 cluster.stop(id)
 
 
-def test_page_loads_the_remaining_keys_when_all_shown_keys_are_deleted(tmp_path, browser):
+@pytest.mark.parametrize("is_counting", [False, True], ids=["idle", "while it counts the keys"])
+def test_page_loads_the_remaining_keys_when_all_shown_keys_are_deleted(tmp_path, browser, is_counting):
     with served(tmp_path) as cluster:
         for hundred in range(3):
             keys = {f"k/{hundred}{number:02}": "1" for number in range(100)}
@@ -264,8 +265,17 @@ def test_page_loads_the_remaining_keys_when_all_shown_keys_are_deleted(tmp_path,
         page.fill("#prefix", "k/")
         see(page, "#count", "300")
         see(page, "#live", "live, revision")
+        held = []
+        if is_counting:
+            page.route("**/keys?*limit=0*", lambda route: held.append(route), times=1)
+            with page.expect_request("**/keys?*limit=0*"):
+                ask(f"{cluster.urls['n1']}/key", {"k/000": "2"})
         with Client(cluster._hub) as client:
             KV(client).txn([], success=[delete(b"k/000", b"k/250")])
+            see(page, "#live", f"live, revision {KV(client).revision()}")
+        assert len(held) == is_counting
+        for route in held:
+            route.continue_()
         see(page, "#keys tbody tr:first-child", "k/250")
         expect(page.locator("#keys tbody tr")).to_have_count(50)
         expect(page.locator("#count")).to_have_text("50")

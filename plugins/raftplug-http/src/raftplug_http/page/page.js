@@ -8,6 +8,7 @@ const GROUPS = 10; // How many groups are shown at first.
 const HEADLINES = { no_quorum: "Waiting for quorum", no_leader: "Electing a leader" }; // By the obstacle's code.
 const SILENCE_MS = 4000; // The page is out of date after this long without a sample. A slow poll takes about 2 s.
 const REMEMBERED = 200; // More samples than the server repeats on a new connection.
+const REDRAW_MS = 200; // How long changes of keys are collected before they are shown.
 const LONG = 120; // Longer values are collapsed.
 const CHOSEN = new URLSearchParams(location.search).get("group"); // Null for the group that is served.
 const queryOf = (group) => (group ? `?${new URLSearchParams({ group })}` : "");
@@ -359,6 +360,7 @@ function connected(is) {
 // -- keys -------------------------------------------------------------------------------------------------------------
 
 let [keys, limit, total, isPart, planned] = [new Map(), PAGE, 0, false, 0];
+let hasChanges = false; // Whether changes have arrived since `showChanges` last began.
 
 let liveText = "";
 
@@ -390,11 +392,13 @@ function takeChange({ revision, set, deleted }) {
   }
   liveText = `live, revision ${number(revision)}`;
   showLive();
-  planned ||= setTimeout(showChanges, 200);
+  hasChanges = true;
+  planned ||= setTimeout(showChanges, REDRAW_MS);
 }
 
 /** Redraw the keys after changes. If only some of the keys are loaded, fetch the total count from the server. */
 async function showChanges() {
+  hasChanges = false;
   if (isPart && keys.size < limit) {
     planned = 0;
     return browse(); // Loaded keys were deleted, so keys that are not loaded take their place.
@@ -403,7 +407,7 @@ async function showChanges() {
   if (isPart) keys = new Map(sorted().slice(0, limit));
   const shown = keys;
   const count = isPart ? await list($("#prefix").value, 0).then((found) => found.count, () => total) : keys.size;
-  planned = 0;
+  planned = hasChanges ? setTimeout(showChanges, REDRAW_MS) : 0; // The count may predate those changes.
   if (keys !== shown) return; // The keys were reloaded meanwhile.
   total = count;
   showKeys();
