@@ -38,6 +38,13 @@ MUTANTS = (
                 "_advanced_at >= self.",
                 "_began >= self.",
             ),
+            (
+                "stop: the last state is not saved",
+                "replica/snapshots/compaction.py",
+                "Compaction._wanted_index",
+                "if self._wants_last",
+                "if False",
+            ),
             ("stop: a capture is cut off", SHUTDOWN, "_patience_of", "_is_in_long_call(driver)", "False"),
         )
     ),

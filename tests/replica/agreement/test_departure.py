@@ -13,6 +13,14 @@ from support.lone_replica import START, Replica
 from support.world import IDS, Counter, World
 
 
+class Stable(Bank):
+    stable_transitions = True
+
+
+def stable():
+    return Stable("")
+
+
 def harmless():
     return Plain("new")
 
@@ -150,12 +158,35 @@ def test_shutdown_saves_the_state_although_a_backup_asks_for_a_later_one(core, i
     assert not shutdown.unsaved and driver.raft.snapshot_index == driver.applied
 
 
+def test_shutdown_saves_the_entries_of_a_job_that_was_running_at_the_freeze(core):
+    def apply(job, done):
+        waiting.append(lambda: (job(), fleet.nodes[id].call(None, done, None)))
+
+    def work():
+        while waiting:
+            waiting.pop()()
+        return True
+
+    fleet, waiting = Fleet(core, stable), []
+    id = fleet.followers[0]
+    fleet.start(stable, id, apply=apply)
+    driver, shutdown = fleet.driver(id), Shutdown(fleet.nodes[id])
+    fleet.add(1)
+    fleet.run(500)
+    assert not shutdown.step()
+    saved = driver.raft.commit
+    driver.compaction.want(saved)
+    fleet.until(lambda: work() and driver.raft.snapshot_index == saved)
+    fleet.add(1)
+    fleet.until(lambda: driver.raft.commit > saved and waiting)
+    assert not shutdown.step() and fleet.has(Status.STOPPING, id) and driver.applied == saved
+    fleet.until(lambda: work() and shutdown.step())
+    assert not shutdown.unsaved and driver.raft.snapshot_index == driver.applied > saved
+
+
 @pytest.mark.slow_cases
 def test_shutdown_does_not_wait_for_outcome_agreement_without_a_quorum_or_with_stable_transitions(core):
-    class Stable(Bank):
-        stable_transitions = True
-
-    fleet = Fleet(core, lambda: Stable(""))
+    fleet = Fleet(core, stable)
     driver = fleet.driver(fleet.followers[0])
     fleet.stop(driver.id)
     assert driver.agreement.departure.phase is Phase.FREE and Act.REVOKE not in fleet.acts()
