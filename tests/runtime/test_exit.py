@@ -148,6 +148,35 @@ def test_exit_does_not_save_a_state_that_the_program_has_reset(run):
     assert [run(f"{body}; machine.items = [1] * 7").stdout for _ in range(2)] == ["1\n", "2\n"]
 
 
+def test_exit_takes_no_snapshot_that_falls_due_after_the_programs_cleanup(run):
+    body = f"""{MACHINES}
+class Slow(InMemory):
+    def apply_transition(self, item):
+        if item == "during the exit" and not ended.exists():
+            running.set()
+            while not node._runtime.loop.is_stopping: time.sleep(0.01)
+        self.items.append(item)
+    def create_snapshot(self, index, term):
+        if running.is_set(): print("saved", self.items)
+        return raftplug.Snapshot(index, term, list(self.items))
+    def set_snapshot(self, snapshot): self.items = list(snapshot.data)
+
+running, ended = threading.Event(), pathlib.Path("ended")
+start(state_machine=(machine := Slow()), settings=raftplug.Settings(snapshot_entries=1))
+if ended.exists():
+    print(node.read(lambda machine: list(machine.items)))
+else:
+    node.propose("acknowledged").result()
+    node.propose("during the exit")
+    running.wait()
+    machine.items.clear()
+    ended.touch()
+"""
+    first = run(body)
+    assert (first.returncode, first.stdout) == (0, "") and "no final snapshot" in first.stderr, first.stderr
+    assert run(body).stdout == "['acknowledged', 'during the exit']\n"
+
+
 @pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("body", "count"),

@@ -27,6 +27,7 @@ from raftplug.base.operations import CloseSession
 from raftplug.core import Future
 from raftplug.errors import InvariantViolated, RaftplugError
 from raftplug.inspection.foreign import can_trace, described, message_of, notes_of, type_name
+from raftplug.machine.adapters import is_guarded
 from raftplug.node.loop import NodeLoop
 from raftplug.node.loop_thread import LoopThread
 from raftplug.node.runtime import Runtime
@@ -66,6 +67,14 @@ def _save_time(loop: NodeLoop, driver: Driver) -> Future[Any] | None:
     return request
 
 
+def _forbid_unguarded_snapshots(loop: NodeLoop) -> None:
+    """Stop saving the states that an exiting program may have cleaned up, since a snapshot would replace the log."""
+    for driver in loop.drivers.values():
+        if not is_guarded(driver.applier.machine):
+            loop.mark_ready(driver)
+            driver.compaction.forbid()
+
+
 class Teardown:
     """Stops one node.
 
@@ -92,6 +101,8 @@ class Teardown:
         runtime = self._runtime
         if runtime.is_ending():
             return
+        if runtime.is_at_exit:  # Before the wait, in which a snapshot may fall due.
+            loop.call(None, _forbid_unguarded_snapshots, loop)
         clock = runtime.clock
         transferring: list[Driver] = []
         requests: list[Future[Any]] = []
@@ -141,7 +152,7 @@ class Teardown:
                 done.set()
                 return
             if self._shutdown is None:
-                self._shutdown = Shutdown(loop, runtime.is_at_exit)
+                self._shutdown = Shutdown(loop)
             if self._shutdown.step():
                 done.set()
             budget_s = self._shutdown.patience_us / 1e6 + _MARGIN_S

@@ -378,10 +378,18 @@ MUTANTS = (
     ),
     Mutant(
         "the exit saves a state that was cleaned up",
-        "node/shutdown.py",
-        "Shutdown._save",
+        "node/teardown.py",
+        "_forbid_unguarded_snapshots",
         "not is_guarded(driver.applier.machine)",
         "False",
         tests=("tests/runtime/test_exit.py::test_exit_does_not_save_a_state_that_the_program_has_reset",),
+    ),
+    Mutant(
+        "a snapshot that falls due at the exit is taken",
+        "replica/snapshots/compaction.py",
+        "Compaction.may_save",
+        "if self.is_forbidden:",
+        "if False:",
+        tests=("tests/runtime/test_exit.py::test_exit_takes_no_snapshot_that_falls_due_after_the_programs_cleanup",),
     ),
 )
