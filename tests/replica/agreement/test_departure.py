@@ -158,6 +158,26 @@ def test_shutdown_saves_the_state_although_a_backup_asks_for_a_later_one(core, i
     assert not shutdown.unsaved and driver.raft.snapshot_index == driver.applied
 
 
+@pytest.mark.parametrize("stage", ["requested", "under way"])
+def test_forbidden_snapshot_is_never_stored(core, stage):
+    fleet = Fleet(core)
+    fleet.add(1)
+    fleet.run(500)
+    id = fleet.followers[0]
+    driver, shutdown = fleet.driver(id), Shutdown(fleet.nodes[id])
+    fleet.stuck[id] = []
+    fleet.add(1)
+    fleet.until(lambda: fleet.stuck[id])  # A snapshot cannot be written until this commit ends.
+    driver.compaction.want(driver.applied)
+    if stage == "under way":
+        fleet.until(lambda: driver.snapshots.making)
+    driver.compaction.forbid()
+    fleet.stuck.pop(id).pop()()
+    fleet.run(500)
+    fleet.until(shutdown.step)
+    assert "may have cleaned up" in shutdown.unsaved[driver.group] and not driver.raft.snapshot_index
+
+
 def test_shutdown_saves_the_entries_of_a_job_that_was_running_at_the_freeze(core):
     def apply(job, done):
         waiting.append(lambda: (job(), fleet.nodes[id].call(None, done, None)))
