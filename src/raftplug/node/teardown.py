@@ -97,6 +97,9 @@ class Teardown:
         """Transfer leadership of every group that this node leads, and wait up to an election timeout for that.
 
         The groups then need not wait for their election timers once this node has stopped (Ongaro 2014 §3.10).
+
+        If the program is exiting without having stopped the node, first forbid snapshots of the states that its cleanup
+        may have changed.
         """
         runtime = self._runtime
         if runtime.is_ending():
