@@ -94,7 +94,7 @@ class Teardown:
     # ------------------------------------------------------- while the loop runs
 
     def hand_over(self, loop: NodeLoop) -> None:
-        """Transfer leadership of every group that this node leads, and wait up to an election timeout for that.
+        """Transfer this node's leaderships where that is possible now, and wait up to an election timeout for that.
 
         The groups then need not wait for their election timers once this node has stopped (Ongaro 2014 §3.10).
 
