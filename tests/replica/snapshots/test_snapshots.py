@@ -858,6 +858,7 @@ def test_restarted_on_disk_machine_is_given_only_the_entries_that_it_lacks(core:
         assert (snapshots_of(world, id).current is not None) == bool(every)
         has = on_disk(world, id).disk["state"][0]
         assert 40 < has <= total
+        assert on_disk(world, id).told[-1] == world.driver(id).applier.applied
         world.boot(id)
         assert on_disk(world, id).value == has, "no snapshot was loaded over it"
     world.elect()
