@@ -94,7 +94,7 @@ MUTANTS = (
         "DirectoryIds.awaits_cluster_id",
         "return self._cluster_identity is not None and self._cluster_identity.id is None",
         "return False",
-        tests=(_TESTS + "nothing_is_acknowledged_before_the_cluster_has_an_id[python]",),
+        tests=(_TESTS + "nothing_is_acknowledged_before_the_cluster_has_an_id[python-one_down]",),
     ),
     Mutant(
         "a founder takes part in a cluster with another directory under its id",
