@@ -182,6 +182,22 @@ def test_backup_is_consistent_if_a_leader_is_killed_at_any_step(site, monkeypatc
     assert victim not in site.nodes
 
 
+@pytest.mark.slow_cases
+@pytest.mark.parametrize("step", [Step.CHECK, Step.PAUSE, Step.TAKE, Step.RESUME])
+def test_backup_finds_a_leader_that_was_down_when_it_began(site, monkeypatch, step):
+    def lead_from_n3():
+        site.start("n3")
+        for group in "ab":
+            site.client(group).transfer_leadership("n3")
+        site.kill("n2")
+
+    site.stop("n3")
+    site.relay("a", "b")
+    before(monkeypatch, step, lead_from_n3)
+    assert site.check_backup() == 5
+    assert "n2" not in site.nodes
+
+
 def calling_first(action, function):
     def both(*arguments):
         action()
@@ -251,7 +267,8 @@ def test_concurrent_backups_are_each_consistent(site):
         with Client(site.url, "a") as client:
             client.info()
             routes = [cut.Route(id, client._admin()) for id in IDS]
-            with cut.ConsistentCut(dict.fromkeys("ab", routes), None, site.clock, lambda *_: None, "") as other:
+            nodes = dict.fromkeys("ab", routes)
+            with cut.ConsistentCut(lambda: nodes, None, site.clock, lambda *_: None, "") as other:
                 results.append(other.take(30))
 
     results = []

@@ -64,7 +64,7 @@ class ConsistentCut:
     """A context manager for one cut.  Call `take`, and download the snapshots before the block ends.
 
     Args:
-        nodes: the nodes of each group.
+        find_nodes: returns the nodes of each group.  Called again whenever none of a group's known nodes leads it.
         source: the id of the node that makes all snapshots; if None, each group's leader does.
         clock: the clients' clock.
         await_leader: waits for a group that has no leader, given the time that is left in seconds.
@@ -76,14 +76,15 @@ class ConsistentCut:
 
     def __init__(
         self,
-        nodes: Mapping[str, Collection[Route]],
+        find_nodes: Callable[[], Mapping[str, Collection[Route]]],
         source: Id | None,
         clock: Clock,
         await_leader: Callable[[str, float], object],
         remedy: str,
     ) -> None:
         self.id = b""
-        self._nodes = nodes
+        self._find_nodes = find_nodes
+        self._nodes = find_nodes()
         self._source = source
         self._clock = clock
         self._await_leader = await_leader
@@ -190,7 +191,14 @@ class ConsistentCut:
                 for group, row in rows[route].items():
                     if row.term > (rows[leaders[group]][group].term if group in leaders else 0):
                         leaders[group] = route
+        if len(leaders) < len(self._nodes):
+            self._add_new_nodes()  # The leader may be a node that has started since the backup began.
         return _Survey(rows, leaders, has_old_node)
+
+    def _add_new_nodes(self) -> None:
+        with suppress(Unavailable):  # The next survey tries again.
+            found = self._find_nodes()
+            self._nodes = {group: [*dict.fromkeys([*known, *found[group]])] for group, known in self._nodes.items()}
 
     def _is_replaced(self, route: Route) -> bool:
         survey = self._survey(route)

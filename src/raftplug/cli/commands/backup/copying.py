@@ -94,7 +94,8 @@ class Copying:
 
         timeout, done = self._cluster.timeout, []
         with ExitStack() as stack:
-            routes = self._routes(stack)
+            # The clients have their own stack, so that one that is opened later still outlives the cut.
+            routes = partial(self._routes, stack.enter_context(ExitStack()), {})
             clock = self._cluster.clock()
             cut = stack.enter_context(ConsistentCut(routes, self._id, clock, self._await_leader, _LEAVE_OUT))
             with _needing_the_right():
@@ -112,12 +113,15 @@ class Copying:
                         raise _SnapshotLost(f"group {group}: {error}") from None
         return done
 
-    def _routes(self, stack: ExitStack) -> dict[str, list[Route]]:
-        """Return the nodes of each group.  Groups on the same node share one client, which `stack` closes."""
+    def _routes(self, stack: ExitStack, by_node: dict[tuple[bytes, str], Route]) -> dict[str, list[Route]]:
+        """Return the current nodes of each group.
+
+        Groups on the same node share one client, which `stack` closes.  `by_node` keeps the routes between calls.
+        """
         from raftplug.client.cut import Route
 
         placement = self._placement or self._cluster.placement_of(self._groups)
-        by_node: dict[tuple[bytes, str], Route] = {}
+        self._placement = {}  # The caller's is current only at first.
         routes = {}
         for group in self._groups:
             if group not in placement:
