@@ -16,7 +16,7 @@ from raftplug_queue.celery.transport import _Bell
 
 from raftplug import Future
 from raftplug.errors import InvalidArgument, OutcomeUnknown
-from support.interruptions import Alarm, attempts
+from support.interruptions import KINDS, Alarm, attempts
 from support.waiting import wait_until
 
 pytestmark = pytest.mark.process
@@ -203,6 +203,25 @@ def test_timeout_error_of_a_signal_handler_reaches_a_consumer_that_waits_for_a_m
             wait_for_the_alarm()
     finally:
         alarm.join()
+        signal.signal(signal.SIGUSR1, before)
+
+
+@pytest.mark.parametrize("kind", [Alarm, ValueError, *KINDS])
+def test_message_is_delivered_again_if_a_signal_handler_raises_while_it_is_decoded(cluster, jobs, monkeypatch, kind):
+    def handler(*_):
+        raise kind
+
+    before = signal.signal(signal.SIGUSR1, handler)
+    try:
+        with connect(cluster) as connection, connection.SimpleQueue(jobs.tube) as queue:
+            queue.put("task")
+            with monkeypatch.context() as patch:
+                patch.setattr(queue.channel, "Message", lambda *_, **__: signal.raise_signal(signal.SIGUSR1))
+                with pytest.raises(kind):
+                    queue.get_nowait()
+            message = queue.get(timeout=10)
+            assert (message.payload, message.delivery_info["redelivered"]) == ("task", False)
+    finally:
         signal.signal(signal.SIGUSR1, before)
 
 

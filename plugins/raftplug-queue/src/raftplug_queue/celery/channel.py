@@ -17,6 +17,7 @@ from kombu.transport import base, virtual
 from kombu.utils import json
 
 from raftplug.errors import ClusterError, InvalidArgument
+from raftplug.facade import is_interrupt
 from raftplug.outcomes import may_take_effect
 from raftplug_queue import calls
 from raftplug_queue.celery import parts, publishing
@@ -408,10 +409,11 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu ships no types.
                 if payload["body"] is None:
                     raise ValueError("its parts are gone")
             message = self.Message(payload, channel=self)
-        except ClusterError:
-            self._settle(tag, "release", unused=True)
-            raise
-        except Exception as error:  # Other clients can put anything into the tube.
+        except BaseException as error:
+            if isinstance(error, ClusterError) or not isinstance(error, Exception) or is_interrupt(error):
+                self._settle(tag, "release", unused=True)  # The job is not at fault.
+                raise
+            # Other clients can put anything into the tube.
             _logger.error("job %d of %r is not a kombu message, and is buried: %.200r", job.id, job.tube, error)
             self._settle(tag, "bury")
             return None
