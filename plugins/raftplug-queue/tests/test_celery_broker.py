@@ -16,7 +16,7 @@ from raftplug_queue.celery.transport import _Bell
 
 from raftplug import Future
 from raftplug.errors import InvalidArgument, OutcomeUnknown
-from support.interruptions import KINDS, Alarm, attempts
+from support.interruptions import KINDS, Alarm, TimeLimit, attempts
 from support.waiting import wait_until
 
 pytestmark = pytest.mark.process
@@ -223,6 +223,26 @@ def test_message_is_delivered_again_if_a_signal_handler_raises_while_it_is_decod
             assert (message.payload, message.delivery_info["redelivered"]) == ("task", False)
     finally:
         signal.signal(signal.SIGUSR1, before)
+
+
+def test_consumer_keeps_working_wherever_a_signal_interrupts_its_requests(cluster, jobs):
+    with connect(cluster, timeout=10) as connection, connection.SimpleQueue(jobs.tube) as queue:
+        queue.consumer.qos(prefetch_count=1)
+        queue.put(0)
+        message = queue.get(timeout=10)
+        feed = queue.channel.feed
+        for attempt in attempts([TimeLimit]):
+            feed.flush(10)
+            _, ticket, id = map(int, message.delivery_tag.split("."))
+            feed.settle(ticket, id, "delete")
+            with attempt:
+                queue.channel.pump()
+            queue.put(attempt.number)
+            message = queue.get(timeout=10)
+            assert message.payload == attempt.number, attempt
+        message.ack()
+    stats = jobs.stats()
+    assert (stats.ready, stats.reserved, stats.buried) == (0, 0, 0)
 
 
 @pytest.mark.parametrize("timeout", [0, 0.01])
