@@ -245,6 +245,20 @@ def test_consumer_keeps_working_wherever_a_signal_interrupts_its_requests(cluste
     assert (stats.ready, stats.reserved, stats.buried) == (0, 0, 0)
 
 
+def test_message_can_be_recovered_wherever_a_signal_interrupts_its_requeue(cluster, jobs):
+    with connect(cluster) as connection:
+        queue = Queue(jobs.tube)(connection)
+        queue.declare()
+        connection.Producer().publish("task", jobs.tube)
+        for attempt in attempts([TimeLimit]):
+            _, ticket, id = map(int, queue.get().delivery_tag.split("."))
+            with attempt:
+                queue.channel.feed.settle(ticket, id, "release", unused=True)
+            queue.channel.basic_recover(True)
+            queue.channel.feed.flush(10)
+            assert jobs.stats().ready == 1, attempt
+
+
 @pytest.mark.parametrize("timeout", [0, 0.01])
 def test_wait_for_a_message_ends_without_an_error_at_its_own_timeout(timeout):
     assert _Bell().wait(timeout) is None
