@@ -14,7 +14,7 @@ from queue_cluster import kill
 from raftplug_queue.celery.broker import _brokers
 from raftplug_queue.celery.transport import _Bell
 
-from raftplug import Future
+from raftplug import Client, Future
 from raftplug.errors import InvalidArgument, OutcomeUnknown
 from support.interruptions import KINDS, Alarm, TimeLimit, attempts
 from support.waiting import wait_until
@@ -225,7 +225,19 @@ def test_message_is_delivered_again_if_a_signal_handler_raises_while_it_is_decod
         signal.signal(signal.SIGUSR1, before)
 
 
-def test_consumer_keeps_working_wherever_a_signal_interrupts_its_requests(cluster, jobs):
+@pytest.mark.parametrize("is_overtaken", [False, True])
+def test_consumer_keeps_working_wherever_a_signal_interrupts_its_requests(cluster, jobs, monkeypatch, is_overtaken):
+    """With `is_overtaken`, the response to the main thread's request arrives before that thread continues."""
+
+    def propose_and_wait(client, *arguments, **options):
+        future = propose(client, *arguments, **options)
+        if threading.current_thread() is threading.main_thread():
+            future.exception()
+        return future
+
+    propose = Client.propose_async
+    if is_overtaken:
+        monkeypatch.setattr(Client, "propose_async", propose_and_wait)
     with connect(cluster, timeout=10) as connection, connection.SimpleQueue(jobs.tube) as queue:
         queue.consumer.qos(prefetch_count=1)
         queue.put(0)
