@@ -8,7 +8,7 @@ import time
 import pytest
 import queue_tasks
 from celery import Celery, chord
-from kombu import Connection, Exchange, Queue
+from kombu import Connection, Consumer, Exchange, Queue
 from kombu.common import Broadcast
 from queue_cluster import kill
 from raftplug_queue.celery.broker import _brokers
@@ -41,6 +41,15 @@ def test_transport_honors_priorities_prefetch_count_and_requeue(cluster, jobs):
         assert queue.get(timeout=60).body[0] == 7
     stats = jobs.stats()
     assert (stats.ready, stats.reserved, stats.buried, stats.waiting) == (3, 0, 1, 0)
+
+
+def test_consumer_is_counted_once_consume_returns_and_not_after_its_channel_closes(cluster, jobs):
+    with connect(cluster) as connection:
+        for _ in range(20):
+            with connection.channel() as channel:
+                Consumer(channel, [Queue(jobs.tube)]).consume()
+                assert jobs.stats().consumers == 1
+            assert jobs.stats().consumers == 0
 
 
 @pytest.mark.parametrize(("arguments", "buried"), [({}, 0), ({"x-dead-letter-exchange": ""}, 1)])
