@@ -16,7 +16,7 @@ from raftplug_queue.celery.transport import _Bell
 
 from raftplug import Client, Future
 from raftplug.errors import InvalidArgument, OutcomeUnknown
-from support.interruptions import KINDS, Alarm, TimeLimit, attempts
+from support.interruptions import KINDS, Alarm, TimeLimit, Timeout, attempts
 from support.waiting import wait_until
 
 pytestmark = pytest.mark.process
@@ -264,6 +264,19 @@ def test_consumer_keeps_working_wherever_a_signal_interrupts_its_requests(cluste
         message.ack()
     stats = jobs.stats()
     assert (stats.ready, stats.reserved, stats.buried) == (0, 0, 0)
+
+
+def test_message_is_delivered_again_if_a_greenlets_timeout_ends_its_decoding(cluster, jobs, monkeypatch):
+    def time_out(*_, **__):
+        raise Timeout
+
+    with connect(cluster) as connection, connection.SimpleQueue(jobs.tube) as queue:
+        queue.put("task")
+        with monkeypatch.context() as patch:
+            patch.setattr(queue.channel, "Message", time_out)
+            with pytest.raises(Timeout):
+                queue.get_nowait()
+        assert queue.get(timeout=10).payload == "task"
 
 
 def test_message_can_be_recovered_wherever_a_signal_interrupts_its_requeue(cluster, jobs):
