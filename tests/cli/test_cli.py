@@ -435,9 +435,10 @@ def test_status_describes_a_healthy_a_degraded_and_a_leaderless_group(three: Clu
     leader = three.leader()
 
     def healthy() -> bool:
-        return all(node["role"] for node in three.status()["nodes"])
+        # A node that starts late has a role before its first acknowledgement reaches the leader.
+        return all(node["role"] and not node["problems"] for node in three.status()["nodes"])
 
-    wait_until(healthy, "three nodes in status")
+    wait_until(healthy, "three nodes without problems")
     status = json.loads(succeeded(three.run("status", "--json")).stdout)
     assert list(status) == [*STATUS, "cluster", "waiting", "backup_ms", "groups", "group_count"]
     host = {"address", "urls", "disk", "scrub", "damage", "certificates", "machine_version", "code", "replica", "ready"}
