@@ -43,6 +43,7 @@ class Stream:
         self.is_stalled = False
         self.received = []  # Responses that `check` has yet to see.
         self.compactions = set()
+        self.oldest_kept = set()  # Where each compaction cut the history at first, sparing some for lagging watches.
 
     def has_room(self):
         return not self.is_stalled
@@ -97,12 +98,13 @@ class Stream:
         assert revision > watch.reached, f"revision {revision} follows {watch.reached}"
         watch.reached = revision
         watch.revisions.append(revision)
-        # As in etcd, a compaction keeps the event at its own revision, but drops the value that this event replaced.
+        # A compaction drops the value that the oldest kept event replaced.
         if event["kv"]["version"] > 1 and not event.get("prev_kv"):
-            assert revision in self.compactions
+            assert revision in self.compactions | self.oldest_kept
+            assert revision <= max(self.compactions)
 
 
-async def race(cluster, rng, has_sink):
+async def race(cluster, machines, rng, has_sink):
     kv, stream, written = AsyncKV(cluster.client, 60), Stream(rng), {}
     backend = Backend(
         cluster.nodes[rng.choice(sorted(cluster.nodes))], "default", Responses(lambda v: v), Budget(print)
@@ -138,6 +140,7 @@ async def race(cluster, rng, has_sink):
             case "compact" if newest - 20 > max(stream.compactions, default=0):
                 stream.compactions.add(newest - 20)
                 await kv.compact(newest - 20)
+                stream.oldest_kept.add(max(machine._store.first for machine in machines))
         await asyncio.sleep(rng.choice([0, 0.001, 0.03]))
         stream.check()
     await writer
@@ -159,8 +162,14 @@ async def race(cluster, rng, has_sink):
 @pytest.mark.parametrize("has_sink", [True, False], ids=["gRPC", "HTTP"])
 @pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 20))])
 def test_each_watch_gets_each_revision_once_and_in_order_whatever_its_stream_requests(seed, has_sink):
-    with VirtualCluster(Machine) as cluster:
-        cluster.run(race(cluster, random.Random(seed), has_sink))
+    machines = []
+
+    def new_machine():
+        machines.append(Machine())
+        return machines[-1]
+
+    with VirtualCluster(new_machine) as cluster:
+        cluster.run(race(cluster, machines, random.Random(seed), has_sink))
 
 
 def test_progress_request_that_overtakes_a_catch_up_repeats_no_event():
@@ -210,3 +219,29 @@ def test_only_the_event_at_the_compacted_revision_lacks_prev_kv():
 
     with VirtualCluster(Machine) as cluster:
         assert cluster.run(watch()) == [False, True, True]
+
+
+def test_watch_that_lags_behind_a_compaction_lacks_prev_kv_only_in_the_oldest_kept_event():
+    async def watch():
+        kv, stream = AsyncKV(cluster.client, 60), Stream(random.Random(0))
+        backend = Backend(cluster.nodes["n1"], "default", Responses(lambda value: value), Budget(print))
+        stream.create(b"a/", 0)
+        reader = asyncio.create_task(stream.read(Watches(backend, requires_leader=False, sink=None)))
+        await asyncio.sleep(1)
+        stream.is_stalled = True
+        await kv.put(b"a/1", bytes(LARGE))  # The reader stalls after this event.
+        await asyncio.sleep(1)
+        stream.received.clear()
+        # A compaction spares 1 MiB of history: here, the values that the last three writes replaced.
+        revisions = [await kv.put(b"a/1", bytes(LARGE)) for _ in range(4)]
+        await kv.compact(revisions[-1])
+        await asyncio.sleep(1)
+        stream.is_stalled = False
+        await asyncio.sleep(1)
+        reader.cancel()
+        events = [event for response in stream.received for event in response.get("events", ())]
+        assert [event["kv"]["mod_revision"] for event in events] == revisions
+        return ["prev_kv" in event for event in events]
+
+    with VirtualCluster(Machine) as cluster:
+        assert cluster.run(watch()) == [False, True, True, True]
