@@ -6,7 +6,8 @@ Every run must satisfy these invariants:
 
 - No two clients believe at the same instant that they hold a lock or lead an election, and no writer overlaps a reader.
   At most `limit` believe that they hold a semaphore.  Tokens only rise, so fencing never rejects such a client.
-- Each queue item is consumed once, and none is lost.  The remaining items are in order.
+- Each queue item is consumed once, and none is lost.  The remaining items are in order, after those that a cancelled
+  `get` has put back.
 - Each acknowledged counter increment returns a distinct sum, in real-time order.  Increments with an unknown outcome
   account for the rest of the total.
 - No ticket is left at the end.
@@ -67,6 +68,18 @@ class Item(NamedTuple):
     number: int
 
 
+class NotingQueue(Queue):
+    """A queue that notes the items that a cancelled `get` puts back, since those get priority 0."""
+
+    def __init__(self, client: FakeClient, name: str, put_back: set[Item]) -> None:
+        super().__init__(client, name)
+        self.put_back = put_back
+
+    def _put_back(self, item: Any, returned: Any) -> None:
+        self.put_back.add(Item(*item))
+        super()._put_back(item, returned)
+
+
 class History:
     """One simulated run, and the results that its clients observed.
 
@@ -77,6 +90,7 @@ class History:
         produced: how many items clients have tried to put.
         put, consumed: the items whose put or removal was acknowledged.
         maybe_put, maybe_consumed: the items whose put, and the number of removals, with an unknown outcome.
+        put_back: the items that a cancelled `get` has removed and put back.
     """
 
     def __init__(self, seed: int) -> None:
@@ -89,6 +103,7 @@ class History:
         self.produced = 0
         self.put: set[Item] = set()
         self.maybe_put: set[Item] = set()
+        self.put_back: set[Item] = set()
         self.consumed: list[Item] = []
         self.maybe_consumed = 0
         self.sums: list[Sum] = []
@@ -103,7 +118,7 @@ class History:
             ):
                 self.contenders.setdefault(contender.name, []).append((client, contender))
                 self.repeat(client, partial(self.hold, client, contender))
-            queue, jobs = Queue(client, "jobs"), LockingQueue(client, "jobs", **options)
+            queue, jobs = NotingQueue(client, "jobs", self.put_back), LockingQueue(client, "jobs", **options)
             self.repeat(client, partial(self.produce, client, queue))
             self.repeat(client, partial(self.consume, client, jobs))
             self.repeat(client, lambda queue=queue: self.remove(queue._get(self.random.choice((0, 1, 3)))))
@@ -242,9 +257,10 @@ class History:
         assert set(seen) <= self.put | self.maybe_put
         missing = self.put - set(seen)
         assert len(missing) <= self.maybe_consumed, f"lost: {sorted(missing)}"
-        assert [item.priority for item in left] == sorted(item.priority for item in left)
+        priorities = [0 if item in self.put_back else item.priority for item in left]
+        assert priorities == sorted(priorities), f"out of order: {left}"
         for producer in {item.producer for item in left}:
-            own = [item for item in left if item.producer == producer and item in self.put]
+            own = [item for item in left if item.producer == producer and item in self.put - self.put_back]
             assert own == sorted(own), f"out of order: {own}"
 
     def check_sums(self, total: int | float) -> None:
