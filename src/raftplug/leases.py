@@ -31,6 +31,7 @@ Key = int | str | bytes
 """The type of a lease id, and of a key attached to a lease."""
 
 _MAX_EXPIRED_PER_TICK: Final = 1_000  # The maximum number of leases plus attached keys that one tick expires.
+_MIN_EXPIRED_PER_TICK: Final = 50  # A tick's allowance may be tiny because the state machine has other, slow work.
 _TIDY: Final = 64  # The heap is rebuilt once its size exceeds twice the number of leases plus this margin.
 _NUMBER_BITS: Final = 64
 _NUMBER: Final = (1 << _NUMBER_BITS) - 1
@@ -190,11 +191,12 @@ class Leases:
         """Remove the expired leases, and return the id and keys of each.  Call it from `StateMachine.tick`.
 
         The leases are ordered by expiry time, then by the order in which they were granted.  One call removes at most
-        1,000 leases and keys in total, but always removes a lease together with all of its keys.  If expired leases
-        remain, the next tick follows immediately.
+        1,000 leases and keys in total, and fewer if the last tick was slow.  But it always removes a lease together
+        with all of its keys.  If expired leases remain, the next tick follows immediately.
         """
         expired: list[tuple[Key, list[Key]]] = []
-        left, end = _MAX_EXPIRED_PER_TICK, at.time_us + 1 << _NUMBER_BITS
+        left = max(at._allowance or _MAX_EXPIRED_PER_TICK, _MIN_EXPIRED_PER_TICK)
+        end = at.time_us + 1 << _NUMBER_BITS
         while (lease := self._first()) is not None and lease.entry < end:
             left -= 1 + len(lease.keys)
             if left < 0 and expired:

@@ -116,6 +116,7 @@ def test_entry_runs_at_most_1000_timers_and_refuses_its_call_until_none_is_left(
         with pytest.raises(calls.TimersOverdue, match="send it again"):
             account.apply(request)
         assert account.read("a", "count") == count
+        account.at.time_us += 10**6  # Until then, only ticks run the timers.
     assert account.apply(request) == 2_500
 
 

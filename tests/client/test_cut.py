@@ -13,6 +13,7 @@ import random
 import pytest
 
 from raftplug import Client, Settings
+from raftplug.base.protocol import SUPPORTED
 from raftplug.cli.commands.backup import copying
 from raftplug.client import cut
 from raftplug.client.backup import missing_cut, verified
@@ -286,7 +287,7 @@ def test_concurrent_backups_are_each_consistent(site):
 )
 def test_output_and_file_say_why_a_backup_has_no_consistent_cut(site, monkeypatch, options, reason):
     if reason == "0.10.0":
-        monkeypatch.setattr(cut, "TAKES_CUTS", cut.TAKES_CUTS + 1)
+        monkeypatch.setattr(cut, "TAKES_CUTS", SUPPORTED + 1)
     done = succeeded(site.back_up("--json", *options))
     checked = succeeded(invoke("verify", str(site.file_name), "--json"))
     with open(site.file_name, "rb") as file:

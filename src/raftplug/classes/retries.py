@@ -1,4 +1,4 @@
-"""Executes an operator's requests to retry or discard failed timers.
+"""Executes an operator's requests to retry or discard failed timers, and to stop overdue ones.
 
 A timer whose method raises stays in its object, marked as failed, and is listed in an index that spans all objects (see
 ledger/failed_timers.py).  A request names one failure or a range of failures.  A range may cover many keyed objects, so
@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 from raftplug.classes import calls
 from raftplug.classes.ledger.failed_timers import Failure
 from raftplug.classes.ledger.ledger import Ledger
+from raftplug.classes.tracking.nested import timer_name
 from raftplug.errors import InvalidArgument
 from raftplug.inspection.foreign import short
 from raftplug.machine.adapters import MigrationFailed
@@ -97,6 +98,24 @@ class Resolution:
                 change_timers(state, at, state.timers.cancel, failure.timer)
             self._count += 1
         self._failed_timers.forget(failure.key, [failure.timer])
+
+
+class TimerStopped(Exception):
+    """The error that is recorded for a timer that an operator has stopped."""
+
+
+def stop_due_timers(key: str, state: EvolvingState, ledger: Ledger, at: ApplyContext) -> int:
+    """Keep a batch of the loaded object's due timers as failed ones, without running them.  Return their number."""
+    timers = state.timers
+    for count in range(calls.MOST_KEYS):
+        id = timers.first_postponed() or timers.ready(at.time_us, at.wall_us)
+        if id is None:
+            ledger.late.set(key, None)
+            return count
+        timer = timers.table[id]
+        change_timers(state, at, timers.keep_failed, id, timer)
+        ledger.timer_failed(key, id, timer_name(timer), TimerStopped("an operator has stopped it"), at)
+    return calls.MOST_KEYS
 
 
 def change_timers(state: EvolvingState, at: ApplyContext, change: Callable[..., Any], *arguments: Any) -> None:

@@ -9,7 +9,10 @@ snapshots and checksums cover timers just like attributes.  The table maps timer
 An alarm is due when the wall clock reaches its time.  A timer of either kind that has raised stays in the table, with
 `_FAILED` as its logged time, until it is retried or discarded.
 
-Two heaps find the next timer of each kind.  They are only an index, and are not rolled back.  Instead, a heap item is
+A due timer that exceeds the quota is *postponed*: it stays in the table, but steps aside for the object's later timers,
+which may be the ones that free space.  Its logged time is then `POSTPONED` minus the wall-clock time when it was due.
+
+Three heaps find the next timer of each kind.  They are only an index, and are not rolled back.  Instead, a heap item is
 checked against the table when it reaches the top, and dropped if its timer is gone.
 """
 
@@ -20,6 +23,7 @@ from typing import Any, Final
 from zlib import crc32
 
 from raftplug import core
+from raftplug.base.constants import POSTPONED
 from raftplug.classes.tracking.collector import TURN, give_turn
 from raftplug.core import _cy as cython
 
@@ -50,9 +54,10 @@ class Timers:
     table: dict[Any, Any] = cython.declare(object, visibility="readonly")
     held: Collection[str] = cython.declare(object, visibility="public")
     maybe_removed: list[int] = cython.declare(list, visibility="public")
-    # Heaps of (due time, id), for logged-time timers and for wall-clock alarms.
+    # Heaps of (due time, id), for logged-time timers, wall-clock alarms, and postponed timers of either kind.
     _heap: list[tuple[int, int]] = cython.declare(list, visibility="readonly")
     _alarms: list[tuple[int, int]]
+    _postponed: list[tuple[int, int]]
 
     def __init__(self, table: Any, held: Collection[str] = ()) -> None:
         self.table = table
@@ -60,6 +65,7 @@ class Timers:
         self.maybe_removed = []
         self._heap = []
         self._alarms = []
+        self._postponed = []
         if table:
             self._index()
 
@@ -68,6 +74,7 @@ class Timers:
         """Rebuild the heaps from the table.  This happens in place, since `_first` may hold a reference to one."""
         del self._heap[:]
         del self._alarms[:]
+        del self._postponed[:]
         for count, (id, timer) in enumerate(self.table.items(), 1):
             if cython.compiled and not count % TURN:
                 give_turn()
@@ -78,7 +85,9 @@ class Timers:
     def _push(self, id: int, timer: Any) -> None:
         if timer[_LOGGED] == _FAILED:
             return
-        if len(timer) > _WALL:
+        if timer[_LOGGED] <= POSTPONED:
+            heapq.heappush(self._postponed, (POSTPONED - timer[_LOGGED], id))
+        elif len(timer) > _WALL:
             heapq.heappush(self._alarms, (timer[_WALL], id))
         else:
             heapq.heappush(self._heap, (timer[_LOGGED], id))
@@ -116,6 +125,10 @@ class Timers:
             return False
         return True
 
+    def postpone(self, id: int, timer: Any, at: Any) -> None:
+        """Put a timer that has exceeded the quota in the log entry `at` back into the table, marked as postponed."""
+        self.set(id, _at(timer, POSTPONED - max(0, at.wall_us - lateness_of(timer, at))))
+
     # Failed timers
 
     def keep_failed(self, id: int, timer: Any) -> None:
@@ -143,7 +156,7 @@ class Timers:
         self.maybe_removed = []
         return removed
 
-    # Finding timers.  `first`, `first_alarm` and `ready` permanently drop stale items from the heaps.  So use them
+    # Finding timers.  `ready` and the methods `first…` permanently drop stale items from the heaps.  So use them
     # only between calls, when no rollback can restore a timer.
 
     def pending(self) -> Iterator[tuple[Any, ...]]:
@@ -165,9 +178,21 @@ class Timers:
         return self._first(self._alarms, _WALL) if self._alarms else None
 
     @cython.ccall
+    def first_postponed(self) -> int | None:
+        """Return the id of the postponed timer that was due first, or None."""
+        heap = self._postponed
+        while heap:
+            due_us, id = heap[0]
+            timer: Any = self.table.get(id)
+            if timer is not None and timer[_LOGGED] == POSTPONED - due_us:
+                return id
+            heapq.heappop(heap)
+        return None
+
+    @cython.ccall
     def may_be_due(self, at: Any) -> cython.bint:
         """A quick test for whether a timer is due at the log entry `at`.  A cancelled timer may still count."""
-        if self._heap and self._heap[0][0] <= at.time_us:
+        if self._postponed or (self._heap and self._heap[0][0] <= at.time_us):
             return True
         return bool(self._alarms and self._alarms[0][0] <= at.wall_us)
 
@@ -182,15 +207,13 @@ class Timers:
 
         `time_us` is the current logged time, and `wall_us` the current wall-clock time.
         """
-        overdue = []
-        for first, now_us in ((self.first(), time_us), (self.first_alarm(), wall_us)):
-            if first is not None:
-                due_us, id = first
-                if due_us <= now_us:
-                    overdue.append((due_us - now_us, id))
-        if not overdue:
-            return None
-        _, id = min(overdue)
+        timer = self.first()
+        alarm = self.first_alarm()
+        if timer is None or timer[0] > time_us:
+            return None if alarm is None or alarm[0] > wall_us else alarm[1]
+        if alarm is None or alarm[0] > wall_us:
+            return timer[1]
+        _, id = min((timer[0] - time_us, timer[1]), (alarm[0] - wall_us, alarm[1]))
         return id
 
     @cython.cfunc
@@ -204,7 +227,7 @@ class Timers:
         while heap:
             due_us, id = heap[0]
             timer: Any = self.table.get(id)
-            if timer is not None and timer[_LOGGED] != _FAILED:
+            if timer is not None and timer[_LOGGED] > _FAILED:
                 # A rolled-back call leaves its entries in the heap, and its timer ids are reused.  So this id may now
                 # belong to a different timer.
                 is_same_kind = (len(timer) > _WALL) == (place == _WALL)
@@ -220,6 +243,14 @@ def is_failed_timer(value: Any) -> bool:
     The table also holds the last id assigned, which is an int and not a timer.
     """
     return type(value) is tuple and value[_LOGGED] == _FAILED
+
+
+@cython.ccall
+def lateness_of(timer: Any, at: Any) -> Any:
+    """Return for how many µs a timer has been due at the log entry `at`."""
+    if timer[_LOGGED] <= POSTPONED:
+        return at.wall_us - (POSTPONED - timer[_LOGGED])
+    return at.wall_us - timer[_WALL] if len(timer) > _WALL else at.time_us - timer[_LOGGED]
 
 
 def _at(timer: Any, time_us: int) -> tuple[Any, ...]:

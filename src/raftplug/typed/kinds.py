@@ -26,6 +26,8 @@ def is_model(kind: type) -> bool:
 
 def is_value_class(kind: type) -> bool:
     """Return whether `kind` is a dataclass, a pydantic model, a named tuple or an Enum."""
+    if not kind.__flags__ & _HEAP_TYPE and not issubclass(kind, tuple):
+        return False  # A shortcut for classes such as `datetime`, since a failing `hasattr` is slow.
     is_named_tuple = issubclass(kind, tuple) and hasattr(kind, "_fields")
     return dataclasses.is_dataclass(kind) or is_model(kind) or is_named_tuple or issubclass(kind, enum.Enum)
 

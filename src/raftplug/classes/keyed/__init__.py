@@ -11,6 +11,7 @@ machine.py          the state machine that a replica drives, and its factory
 execution.py        loads a request's object from the cache or the table, and records its changes
 flyweight.py        converts a loaded object, and loads rows for checks, trial migrations and corrections
 cache.py            the write-back cache of decoded objects
+due_timers.py       shares a tick among the objects whose timers are due
 transactions.py     atomic calls to several objects in one log entry
 group.py            the group's replicated state apart from its rows
 schema_versions.py  decodes rows into objects, and encodes objects into rows

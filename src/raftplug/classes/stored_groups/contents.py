@@ -7,6 +7,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Any, Final, NamedTuple
 
 from raftplug import codec
+from raftplug.base.constants import POSTPONED
 from raftplug.classes import bare, calls
 from raftplug.classes.evolution import history, undeclared
 from raftplug.classes.keyed.execution import PREFIX
@@ -85,7 +86,9 @@ def _timer(id: int, timer: list[Any], secrets: bool, clock_offset_us: int | None
         "status": "pending",
         "due": None,
     }
-    if logged_us < 0:
+    if logged_us <= POSTPONED:
+        shown["due"] = _iso_time(POSTPONED - logged_us)
+    elif logged_us < 0:
         shown["status"] = "failed"
     elif alarm:
         shown["due"] = _iso_time(alarm[0])

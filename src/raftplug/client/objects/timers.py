@@ -1,4 +1,4 @@
-"""Lists a group's timers as JSON data, and retries or discards failed timers, without needing the objects' class."""
+"""Lists a group's timers as JSON data, and stops, retries or discards timers, without needing the objects' class."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from typing import Any, cast
 
 from raftplug.classes import calls
+from raftplug.classes.calling import protocol_waits
 from raftplug.classes.calling.failed_timer_calls import FailedTimer, FailedTimerSteps
 from raftplug.classes.calling.proxies import Calls
 from raftplug.classes.stored.json_forms import plain_to_json
@@ -14,6 +15,7 @@ from raftplug.client.objects.export import addressed, show_object, timers_of_all
 from raftplug.errors import InvalidArgument, QueryFailed
 from raftplug.facade import Steps, sync
 from raftplug.inspection.foreign import short
+from raftplug.runtime.threads import clock_of
 
 
 class _PlainCalls:
@@ -31,6 +33,15 @@ class _PlainCalls:
 
     propose_for_any_class = propose
 
+    def await_protocol_10(self, what: str) -> Steps[Any]:
+        clock = clock_of(self._client)
+        end = clock() + self._timeout
+
+        def waiting(query: Any, seconds: float | None) -> Steps[Any]:
+            return (yield self._client.wait_async(query, seconds))
+
+        return protocol_waits.awaiting_protocol_10(what, waiting, lambda: max(0.0, end - clock()))
+
 
 class GroupTimers(FailedTimerSteps):
     """Lists and manages the timers of one group.  In methods that take a key, None means all objects."""
@@ -46,6 +57,7 @@ class GroupTimers(FailedTimerSteps):
     discard = sync(FailedTimerSteps._discard_timer)
     retry_all = sync(FailedTimerSteps._retry_failed_timers)
     discard_all = sync(FailedTimerSteps._discard_failed_timers)
+    stop = sync(FailedTimerSteps._stop_timers)
 
     def failures(self, key: str | None, limit: int | None = None) -> list[FailedTimer]:
         """Return the failed timers, the oldest first."""

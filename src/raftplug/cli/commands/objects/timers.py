@@ -1,4 +1,4 @@
-"""`raftplug objects timers`: lists pending and failed timers, and retries or discards the failed ones."""
+"""`raftplug objects timers`: lists pending and failed timers, and stops, retries or discards them."""
 
 from __future__ import annotations
 
@@ -28,6 +28,7 @@ _WIDEST_CELL: Final = 100
 )
 @click.option("--retry", metavar="ID", help="Run the failed timer with this ID again; `all` retries all failed timers.")
 @click.option("--discard", metavar="ID", help="Remove the failed timer with this ID; `all` removes all failed timers.")
+@click.option("--stop", is_flag=True, help="Keep the object's due timers as failed ones, instead of running them.")
 @yes
 @show_secrets
 @options.request_options(60.0)
@@ -40,10 +41,11 @@ def command(
     limit: int,
     retry: str | None,
     discard: str | None,
+    stop: bool,
     yes: bool,
     show_secrets: bool,
 ) -> None:
-    """List timers, and retry or discard those that have failed.
+    """List timers, retry or discard failed ones, or stop overdue ones.
 
     Failed timers come first, each with its ID, its error and the time at which it failed. Pending timers show the time
     at which they are due. KEY restricts the list, and `--retry all` or `--discard all`, to one object. The table
@@ -53,24 +55,32 @@ def command(
 
     A timer that fails again after --retry is listed with a new ID. --discard asks for confirmation.
 
+    --stop is for an object that never catches up with its timers, which `status` reports as timers_overdue. The object
+    then accepts writes and can be deleted. Keyed objects need KEY.
+
     \b
     Examples:
       raftplug objects timers --group wallets
       raftplug objects timers alice --retry all --group wallets
+      raftplug objects timers alice --stop --group wallets
     """
     from raftplug.client.objects.corrections import require_base_class
     from raftplug.client.objects.export import check_key, is_keyed
     from raftplug.client.objects.timers import GroupTimers
 
-    if retry is not None and discard is not None:
-        raise click.UsageError("--retry and --discard exclude each other")
+    if (retry is not None) + (discard is not None) + stop > 1:
+        raise click.UsageError("--retry, --discard and --stop exclude each other")
     with target.connect() as client:
         has_keys = is_keyed(client, timeout)
         require_base_class(client, timeout)
         if name is not None:
             check_key(client, name, timeout)
         timers = GroupTimers(client, timeout, show_secrets)
-        if retry is not None:
+        if stop:
+            if has_keys and name is None:
+                raise click.UsageError("--stop needs the KEY of an object")
+            _report("stopped", timers.stop(name), as_json, "due")
+        elif retry is not None:
             _report("retried", _resolve(timers, name, retry, retries=True), as_json)
         elif discard is not None:
             confirm("Discard all failed timers?" if discard == _ALL else "Discard this failed timer?", yes)
@@ -96,11 +106,11 @@ def _resolve(timers: GroupTimers, key: str | None, selection: str, retries: bool
     return count
 
 
-def _report(action: str, count: int, as_json: bool) -> None:
+def _report(action: str, count: int, as_json: bool, kind: str = "failed") -> None:
     if as_json:
         output.emit_json({action: count})
     else:
-        output.say(f"{action} {count:,} failed {'timer' if count == 1 else 'timers'}")
+        output.say(f"{action} {count:,} {kind} {'timer' if count == 1 else 'timers'}")
 
 
 def _print(rows: list[dict[str, Any]], has_more: bool, has_keys: bool, as_json: bool) -> None:
