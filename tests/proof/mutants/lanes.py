@@ -34,8 +34,8 @@ MUTANTS = (
         "a snapshot forgets the messages in lanes",
         _BACKLOG,
         "Backlog.plain",
-        "self.failed or self._lanes.messages",
-        "self.failed",
+        "not any(held)",
+        "not self.failed",
         tests=(_TEST + "lane_delivers_a_message_only_after_the_earlier_ones_were_acknowledged",),
     ),
     Mutant(

@@ -27,4 +27,5 @@ The scripts:
   replicas lose.  It uses `model` (the oracle), `programs` (generated source), `refactorings` (its edits) and `callers`.
 - `migrations`: the scenario "migrations", in which no method may run on the state of another version.  It uses
   `conversions` (generated source) and `journals` (the callers and the oracle).
+- `months_end`: the scenario "months-end", in which all timers fall due at once.  `work` lets them take time.
 """

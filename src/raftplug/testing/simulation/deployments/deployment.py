@@ -7,6 +7,7 @@ An *edition* is one revision of the application's code.  Most scenarios have thr
 3. The faults end.  The group must serve again, and its replicas must converge once they all run one edition.
 
 The scenarios with generated edits have scripts of their own: `Rollouts`, `Twins`, `Releases` and `Migrations`.
+So does `MonthsEnd`, in which the code stays the same.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from raftplug.testing.simulation.deployments.faults import Faults
 from raftplug.testing.simulation.deployments.host import Host
 from raftplug.testing.simulation.deployments.load import Load
 from raftplug.testing.simulation.deployments.migrations import Migrations
+from raftplug.testing.simulation.deployments.months_end import MonthsEnd
 from raftplug.testing.simulation.deployments.operator import Operator, Stalled
 from raftplug.testing.simulation.deployments.releases import Releases
 from raftplug.testing.simulation.deployments.rollouts import Rollouts
@@ -86,6 +88,10 @@ class Deployment:
         if self.setup.scenario.code is Code.MIGRATED:
             self._load.is_on = False
             Migrations(self._stage, self.hosts, self._load, self._operator).play()
+            return
+        if self.setup.name == "months-end":
+            self._load.is_on = False
+            MonthsEnd(self._stage, self.hosts, self._load, self._operator).play()
             return
         for host in self.hosts:
             host.start()
