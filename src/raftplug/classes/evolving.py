@@ -66,7 +66,14 @@ class EvolvingState(State):
         if not self.has_schema():
             self._without_schema(self).keep_early()
 
-    def load(self, pieces: Iterator[bytes], *, schema_follows: bool = False, checks: bool = True) -> None:
+    def load(
+        self,
+        pieces: Iterator[bytes],
+        *,
+        schema_follows: bool = False,
+        checks: bool = True,
+        header: dict[str, Any] | None = None,
+    ) -> None:
         """Replace the state with a snapshot.  If this raises, the state is unchanged.
 
         Args:
@@ -75,9 +82,10 @@ class EvolvingState(State):
                 had a schema adds the running code's new attributes and fields.  With this flag, it adds nothing.
             checks: whether to reject a state that the running code cannot use.  A state without a schema is always
                 checked.
+            header: the decoded header, if `pieces` lacks it.
         """
         with self.replacing():
-            loader = self.loader(pieces)
+            loader = self.loader(pieces, header)
             version = loader.header["version"]
             interface = loader.header["interface"]
             if version > self.definition.version:  # A migration cannot be undone.
@@ -85,7 +93,6 @@ class EvolvingState(State):
                     f"the state has version {version}, and {type_name(self.subject)} has version "
                     f"{self.definition.version}"
                 )
-            parameters = loader.header.get(PARAMETERS, public_parameters(interface))
             is_keyed = here.key is not None
             if schema_follows or "shape" in interface:
                 self.shaper.load(loader, checks)
@@ -100,6 +107,7 @@ class EvolvingState(State):
             # `EditCheck` does this instead, with one record of parameters for all objects.
             if checks and not is_keyed:
                 calls = timer_calls(self.timers.pending())
+                parameters = loader.header.get(PARAMETERS, public_parameters(interface))
                 self.parameters = check_parameters(type(self.subject), calls, parameters)
         self.effects = self.changes = 0  # Reset the checksums of recent changes: no log entry caused this load.
 

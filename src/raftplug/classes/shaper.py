@@ -25,17 +25,19 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from typing import Any
+from copy import deepcopy
+from typing import Any, Final, NamedTuple
 from zlib import crc32
 
 from raftplug.classes.evolution import history, schemas, stopped_timers, timer_edits, timer_matching, undeclared
 from raftplug.classes.evolution.additions import Additions, early_fields
 from raftplug.classes.evolution.aside import Aside, FieldsByClass
-from raftplug.classes.evolution.completeness import require_complete
+from raftplug.classes.evolution.completeness import new_fields, require_complete
 from raftplug.classes.evolution.fills import Fills, Use
 from raftplug.classes.evolution.guard import EditGuard
 from raftplug.classes.evolution.own_code import NestedDefaults, OwnCode
 from raftplug.classes.evolution.plain import constructed_attributes, has_instance_dict, is_plain, slots_of
+from raftplug.classes.evolution.plan import Plan
 from raftplug.classes.evolution.schemas import PRIVATE_PREFIX, ClassSchema, Defaults, Interface
 from raftplug.classes.evolution.timer_edits import call_of, method_called_by
 from raftplug.classes.snapshots import AS_STORED, Loader
@@ -43,6 +45,30 @@ from raftplug.classes.state import State
 from raftplug.classes.stored.values import BodyDecoder
 from raftplug.classes.timers import Timers
 from raftplug.typed.shapes import EXTRA, PRIVATE, UNSET
+from raftplug.typed.types import Types
+
+_NO_FIELDS: Final[Mapping[str, set[str]]] = {}
+
+
+class _Upgrade(NamedTuple):
+    """How a state is loaded for `migrate`.
+
+    Attributes:
+        attributes_to_reset: the attributes that the new version adds.
+        defaults, withheld: the fields that it adds.  `migrate` sees their defaults, and not their stored values.
+        additions: fills in the field defaults that could not be stored in the schema.
+        dropped: the required fields that the new version removes, by attrs class.
+    """
+
+    attributes_to_reset: list[str]
+    defaults: Defaults
+    withheld: FieldsByClass
+    additions: Additions
+    dropped: Mapping[str, set[str]]
+
+
+def _missing_defaults(old: Interface, schema: ClassSchema) -> Defaults:
+    return schemas.missing_defaults(schema.defaults, schemas.fields_of(old), old.get("required", {}))
 
 
 class Shaper:
@@ -53,13 +79,16 @@ class Shaper:
     Attributes:
         code: the analysis of the running code.
         guard: rejects code that would lose stored values.
+        decide, intern: the methods of a `Plan`, for everything that depends only on class descriptions.
     """
 
     def __init__(self, state: State, earlier_defaults: NestedDefaults) -> None:
         self._state = state
         self._types = state.definition.types
         self.code = OwnCode(state, earlier_defaults)
-        self.guard = EditGuard(state, self.code)
+        plan = Plan(state)
+        self.decide, self.intern = plan.decide, plan.intern
+        self.guard = EditGuard(state, self.code, self.decide)
 
     @property
     def own(self) -> ClassSchema | None:
@@ -80,20 +109,19 @@ class Shaper:
 
         This records changes that affect no stored value, such as a new method.
         """
-        interface = self._state.interface
-        fields = interface["fields"] | common["fields"]
-        self._state.interface = interface | common | {"fields": fields}
+        self._state.interface = self.decide(schemas.interface_sharing, self._state.interface, common)
         self._hide_fields()
 
     # Applying a schema
 
-    def apply_schema(self, schema: ClassSchema, time_us: int, checks: bool = False) -> None:
+    def apply_schema(self, schema: ClassSchema, time_us: int, checks: bool = False, is_fresh: bool = False) -> None:
         """Add the schema's attributes, fields and timers that the state does not have yet.
 
         Args:
             schema: the schema from a log entry.
             time_us: the time in that log entry.  The delays of new timers count from it.
             checks: whether to raise if the running code cannot use the resulting state.
+            is_fresh: whether the state has just been loaded, and may be changed in place.
         """
         state = self._state
         old = state.interface
@@ -101,36 +129,38 @@ class Shaper:
         # If the state already has the schema's attributes, fields and timers, no stored value changes.
         if schema.is_outlined_in(old):
             if not is_ahead:  # A later version's methods are recorded only at its upgrade.
-                state.interface = schemas.interface_described(old, schema)
+                state.interface = self.decide(schemas.interface_described, old, schema)
             return
 
         stored_attributes = vars(state.subject).keys() - state.commit.hidden_attributes
-        had = schemas.attributes_of(old) | stored_attributes
-        added = [name for name in schema.interface["attributes"] if name not in had]
+        added = [name for name in self.decide(schemas.new_attributes, old, schema) if name not in stored_attributes]
         held = self._fields_held_already(schema) if is_ahead else {}
         if is_ahead:
-            new = schemas.interface_ahead(old, schema, added, held)
+            new = self.decide(schemas.interface_ahead, old, schema, self.intern(added), held or _NO_FIELDS)
         else:
-            new = schemas.interface_at(old, schema, keeps_ahead=True)
+            new = self.decide(schemas.interface_at, old, schema, True)
 
-        loader = state.loader(state.capture())
-        if checks:
-            self.guard.check_declarations(loader, new)
-        missing = schemas.missing_defaults(schema.defaults, schemas.fields_of(old), old.get("required", {}))
-        fills = self._fills(Use.STORED, loader, schema, missing)
-        fills.takes_extra = not is_ahead
-        loader.extend = fills.extend
-        loader.completers = [fills]
-        self._read(loader, new)
+        if is_fresh and not state.aside.names and self.decide(self._leaves_objects, old, schema, new):
+            loader = state.redescribe(new)
+        else:
+            loader = state.reloader()
+            if checks:
+                self.guard.check_declarations(loader, new)
+            fills = self._fills(Use.STORED, loader, schema, self.decide(_missing_defaults, old, schema))
+            fills.takes_extra = not is_ahead
+            loader.extend = fills.extend
+            loader.completers = [fills]
+            self._read(loader, new)
         if held:
             given = schemas.fields_of(old)
             declared_now = {name: fields.difference(given.get(name, ())) for name, fields in held.items()}
             if undeclared.copy_extra_fields(state.subject, self._types, declared_now):
-                new[undeclared.HAS_COPIES] = True
-        self._assign_initial(loader.nested(), schema, added)
+                state.interface = new | {undeclared.HAS_COPIES: True}
+        if added:
+            self._assign_initial(loader.nested(), schema, added)
 
         if not is_ahead:  # The timers of a later version start at its upgrade.
-            self._withdraw_timers(schema, old, new)
+            self._withdraw_timers(schema, old)
             new_timers = timer_edits.ids_to_start(self.code.kind, schema, old, state.timers, is_upgrade=False)
             self._start_timers(loader, schema, old, new_timers, time_us)
             stopped_timers.warn_of_stopped(self.code.kind, self._types, schema, old, state.timers)
@@ -146,6 +176,11 @@ class Shaper:
         if is_first_schema:
             self._count_whole_state()
 
+    def _leaves_objects(self, old: Interface, schema: ClassSchema, new: Interface) -> bool:
+        """Return whether a schema adds no field and hides none, so that a reload would change no object."""
+        set_aside, provisional = self._hidden_fields(new, None)
+        return not (_missing_defaults(old, schema) or provisional or any(set_aside.values()))
+
     @contextmanager
     def upgrading(self, schema: ClassSchema, time_us: int) -> Iterator[None]:
         """Upgrade the state to the schema's version.  The caller runs `migrate` in the `with` block, on a copy.
@@ -156,26 +191,21 @@ class Shaper:
         """
         state = self._state
         old = state.interface
-        attributes_to_reset, fields_to_reset = self._early_names_for_migrate(schema)
-        defaults = {
-            name: {field: body for field, body in bodies.items() if field in fields_to_reset[name]}
-            for name, bodies in schema.defaults.items()
-            if name in fields_to_reset
-        }
-        loader = state.loader(state.capture())
-        additions = Additions(self._types, old, are_hidden=False, is_edit=False)
-        loader.completers = [self._fills(Use.SHOWN, loader, schema, defaults)]
-        withheld_fields = early_fields(self._types, {"early_fields": fields_to_reset})
-        dropped = history.dropped_attrs_fields(old, schema.interface)
-        self._read(loader, old, early=withheld_fields, additions=additions, dropped=dropped)
+        upgrade = self.decide(self._plan_upgrade, old, schema)
+        attributes_to_reset, additions = upgrade.attributes_to_reset, upgrade.additions
+        additions.clear()
+        loader = state.reloader()
+        loader.completers = [self._fills(Use.SHOWN, loader, schema, upgrade.defaults)]
+        self._read(loader, old, upgrade)
         self._fit_to_code(loader)
         new_timers = timer_edits.ids_to_start(self.code.kind, schema, old, state.timers, is_upgrade=True)
 
-        decoder = loader.nested()
-        decoder.aside = Aside({})  # These are initial values, so no fields need to be hidden from `migrate`.
-        with state.setting_aside(
-            attributes_to_reset, lambda: self._assign_initial(decoder, schema, attributes_to_reset)
-        ):
+        def reset() -> set[int]:
+            decoder = loader.nested()
+            decoder.aside = Aside({})  # These are initial values, so no fields need to be hidden from `migrate`.
+            return self._assign_initial(decoder, schema, attributes_to_reset)
+
+        with state.setting_aside(attributes_to_reset, reset):
             yield
 
         self.guard.require_visible_methods(schema)
@@ -184,24 +214,41 @@ class Shaper:
             undeclared.drop_copied_extra_fields(state.subject, self._types)
         if additions.has_incomplete():
             state.atomically(additions.complete_after_migrate, not state.rules.requires_fields)
-        state.interface = schemas.interface_at(old, schema, keeps_ahead=False)
+        state.interface = self.decide(schemas.interface_at, old, schema, False)
         self._start_timers(loader, schema, old, new_timers, time_us)
         stopped_timers.warn_of_stopped(self.code.kind, self._types, schema, old, state.timers)
         self._record_held_timers(schema, old, is_newer=True)
         if state.aside.names or state.interface["fields"] != old["fields"]:
             # Restore the field values that were hidden from `migrate`.  Frozen objects cannot be modified, so this
             # takes a reload of the whole state.
-            loader = state.loader(state.capture())
+            loader = state.reloader()
             self._read(loader, state.interface)
         self._fit_to_code(loader)
         if state.rules.requires_fields and state.version == schema.version:
-            require_complete(state, self.code, old, schema)
-        state.count(schema.checksum())
+            require_complete(state, self.code, self.decide(new_fields, state, self.code, old, schema))
+        state.count(self.decide(ClassSchema.checksum, schema))
         # Some defaults came from this replica's code, not from the log, so check that all replicas got the same ones.
         if additions.has_incomplete():
             self._count_whole_state()
 
-    def _early_names_for_migrate(self, schema: ClassSchema) -> tuple[list[str], dict[str, set[str]]]:
+    def _plan_upgrade(self, old: Interface, schema: ClassSchema) -> _Upgrade:
+        attributes_to_reset, fields_to_reset = self._early_names_for_migrate(old, schema)
+        defaults = {
+            name: {field: body for field, body in bodies.items() if field in fields_to_reset[name]}
+            for name, bodies in schema.defaults.items()
+            if name in fields_to_reset
+        }
+        return _Upgrade(
+            attributes_to_reset,
+            defaults,
+            withheld=early_fields(self._types, {"early_fields": fields_to_reset}),
+            additions=Additions(self._types, old, are_hidden=False, is_edit=False),
+            dropped=history.dropped_attrs_fields(old, schema.interface),
+        )
+
+    def _early_names_for_migrate(
+        self, interface: Interface, schema: ClassSchema
+    ) -> tuple[list[str], dict[str, set[str]]]:
         """Return the attributes, and the fields by class, to reset to their initial values while `migrate` runs.
 
         These are the ones that the new version adds.  They are already stored during the rollout, before that version
@@ -209,7 +256,6 @@ class Shaper:
         """
         if not self._state.definition.migrates:
             return [], {}
-        interface = self._state.interface
         attributes = [name for name in interface.get("early", ()) if name in schema.interface["attributes"]]
         fields = {
             name: set(early).intersection(schema.interface["classes"].get(name, ()))
@@ -239,12 +285,7 @@ class Shaper:
         if undeclared.UNDECLARED not in schema.interface:
             return {}
         old = self._state.interface
-        added = {}
-        for name, fields in old["classes"].items():
-            early = old.get("early_fields", {}).get(name, ())
-            names = set(schema.interface["classes"].get(name, ())).difference(fields, early)
-            if names and name in schema.interface["fields"]:
-                added[name] = names
+        added = self.decide(schemas.newly_declared_fields, old, schema)
         if not added:
             return {}
         # Include undeclared names that the old code assigns, since a call may store a first value during the rollout.
@@ -263,37 +304,25 @@ class Shaper:
     def _fills(self, use: Use, loader: Loader, schema: ClassSchema, defaults: Defaults) -> Fills:
         return Fills(use, defaults, schema.interface["fields"], loader, self._state.subject, self._types)
 
-    def _read(
-        self,
-        loader: Loader,
-        interface: Interface,
-        early: FieldsByClass | None = None,
-        additions: Additions | None = None,
-        dropped: Mapping[str, set[str]] | None = None,
-    ) -> None:
-        """Load the objects of a snapshot as instances of this code's classes.
-
-        Args:
-            loader: the snapshot's loader.
-            interface: the class description that the state has afterwards.
-            early: in an upgrade, the fields whose stored values `migrate` must not see.
-            additions: in an upgrade, fills in the field defaults that could not be stored in the schema.
-            dropped: in an upgrade, the required fields that the new version removes, by attrs class.
-        """
+    def _read(self, loader: Loader, interface: Interface, upgrade: _Upgrade | None = None) -> None:
+        """Load the objects of a snapshot as instances of this code's classes.  The state then has `interface`."""
         own = self.own
-        is_upgrade = additions is not None
-        set_aside = self._fields_to_set_aside(interface, is_upgrade, dropped or {})
-        for kind, names in (early or {}).items():
-            set_aside[kind] = names.union(set_aside.get(kind, ()))
-        provisional = self._provisional_fields(interface)
+        set_aside, provisional = self.decide(self._hidden_fields, interface, upgrade)
         if own is not None and provisional:
             missing = schemas.missing_defaults(own.defaults, schemas.fields_of(interface), required={})
             loader.completers.append(self._fills(Use.PROVISIONAL, loader, own, missing))
-        if additions is not None:
-            loader.completers.append(additions)
+        if upgrade is not None:
+            loader.completers.append(upgrade.additions)
         loader.aside = Aside(set_aside, provisional)
-        loader.keeps_rest = not is_upgrade  # An upgrade cannot be rolled back, so removed fields need not be kept.
+        loader.keeps_rest = upgrade is None  # An upgrade cannot be rolled back, so removed fields need not be kept.
         self._state.read(loader, interface)
+
+    def _hidden_fields(self, interface: Interface, upgrade: _Upgrade | None) -> tuple[FieldsByClass, FieldsByClass]:
+        """Return the stored fields that a load withholds from the code, and the code's fields that are not stored."""
+        set_aside = self._fields_to_set_aside(interface, upgrade is not None, upgrade.dropped if upgrade else {})
+        for kind, names in upgrade.withheld.items() if upgrade else ():
+            set_aside[kind] = names.union(set_aside.get(kind, ()))
+        return set_aside, self._provisional_fields(interface)
 
     def _fields_to_set_aside(
         self, interface: Interface, is_upgrade: bool, dropped: Mapping[str, set[str]]
@@ -360,22 +389,25 @@ class Shaper:
         that a schema has added for a later class version is stored, but is omitted from results until the upgrade.
         """
         state = self._state
+        state.types, state.commit.types = self.decide(self._sent_and_stored_types, state.interface)
+
+    def _sent_and_stored_types(self, interface: Interface) -> tuple[Types, Types]:
         classes = self._types.classes()
-        declared = state.definition.interface["classes"]
-        plain = history.plain_attributes(state.interface)
+        declared = self._state.definition.interface["classes"]
+        plain = history.plain_attributes(interface)
         # A result must be equal on all replicas, so it has only the fields of the version in effect.
         unsent = {}  # By class, the fields that results omit.
-        for name, in_effect in state.interface["classes"].items():
+        for name, in_effect in interface["classes"].items():
             added = frozenset(declared.get(name, ())).difference(in_effect, plain.get(name, ()))
             if added:
                 unsent[classes[name]] = added
-        unstored = self._provisional_fields(state.interface)
+        unstored = self._provisional_fields(interface)
         for kind, fields in unstored.items():
             # Ordinary classes and nested `Replicated` classes declare no fields, so the loop above missed them.
             if self._types.name_of(kind) in self.code.nested or is_plain(kind):
                 unsent[kind] = fields
-        state.types = self._types.hiding(unsent) if unsent else self._types
-        state.commit.types = self._types.hiding(unstored) if unstored else self._types
+        types = self._types
+        return types.hiding(unsent) if unsent else types, types.hiding(unstored) if unstored else types
 
     # Attributes
 
@@ -392,11 +424,11 @@ class Shaper:
         The methods need them in order to run.  Other replicas lack them, so snapshots and checksums omit them.
         """
         state = self._state
-        had = schemas.attributes_of(state.interface).union(vars(state.subject))
         own = self.own
         if own is None:
             return
-        names = [name for name in own.interface["attributes"] if name not in had]
+        new = self.decide(schemas.new_attributes, state.interface, own)
+        names = [name for name in new if name not in vars(state.subject)]
         if names:
             self._assign_initial(loader.nested(is_whole=True), own, names, is_provisional=True)
             state.commit.hidden_attributes |= set(names)
@@ -412,8 +444,6 @@ class Shaper:
 
         `is_provisional` means that the attributes exist only in the running code, and must not affect the checksums.
         """
-        if not names:
-            return set()
         state = self._state
         attributes = vars(state.subject)
         others = {name: value for name, value in attributes.items() if name not in names}
@@ -473,15 +503,17 @@ class Shaper:
             if id in timers and call_of(timers[id]) not in already_set:
                 dict.__setitem__(table, id, timer_edits.counted_from(timers[id], time_us))
 
-    def _withdraw_timers(self, schema: ClassSchema, old: Interface, new: Interface) -> None:
+    def _withdraw_timers(self, schema: ClassSchema, old: Interface) -> None:
         """After a code rollback, cancel the timers that the newer `__init__` set, if their methods no longer exist.
 
-        `old` and `new` are the state's interface before and after applying `schema`.
+        `old` is the state's interface before applying `schema`.
         """
         table = self._state.timers.table
         ids = timer_edits.ids_to_withdraw(schema.methods, schema.timer_ids, old.get("timers", {}), table)
-        timer_edits.withdraw(self.code.kind, ids, new["timers"], table)
-        timer_matching.forget(new, ids)
+        if ids:
+            new = self._state.interface = deepcopy(self._state.interface)  # Other objects may share it.
+            timer_edits.withdraw(self.code.kind, ids, new["timers"], table)
+            timer_matching.forget(new, ids)
 
     def _record_held_timers(self, schema: ClassSchema, old: Interface, is_newer: bool) -> None:
         """Record in the interface the methods whose timers are suspended, so that no replica runs them.
@@ -490,10 +522,9 @@ class Shaper:
         interface, and `is_newer` says whether `schema` has a later version than the state had.
         """
         state = self._state
-        state.interface.pop("held", None)
         held = timer_edits.held_methods(schema.methods, old, state.timers, is_newer)
-        if held:
-            state.interface["held"] = held
+        if held or "held" in state.interface:
+            state.interface = self.decide(schemas.interface_holding, state.interface, self.intern(held))
 
     def _hold_unknown_timers(self) -> None:
         """On this replica, suspend the timers that newer code has set for methods that the running code lacks.
@@ -503,6 +534,9 @@ class Shaper:
         state = self._state
         interface = state.interface
         table = state.timers.table
+        if "held" not in interface and state.members.issuperset(map(method_called_by, state.timers.pending())):
+            state.timers = Timers(table)  # The usual case.
+            return
         is_newer = state.version < state.definition.version
         held = set(interface.get("held", ()))
         held.update(timer_edits.held_methods(state.members, interface, state.timers, is_newer))

@@ -44,6 +44,7 @@ parameters.py      checks that stored timers still pass their arguments to the s
 
 **Changing the state.**
 
+plan.py            remembers the decisions of a conversion, for all keyed objects of a schema version
 fills.py           adds a schema's defaults to stored objects
 additions.py       adds the running code's defaults instead, during an upgrade or before the first schema
 aside.py           preserves the stored fields that the running code must not see

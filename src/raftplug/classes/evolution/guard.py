@@ -39,8 +39,9 @@ class EditGuard:
             was accepted back then, and a snapshot from before it must still load: rejecting it would save no data.
     """
 
-    def __init__(self, state: State, code: OwnCode) -> None:
+    def __init__(self, state: State, code: OwnCode, decide: Callable[..., Any]) -> None:
         self._state = state
+        self._decide = decide
         self._code = code
         self.has_run_before = False
 
@@ -274,16 +275,20 @@ class EditGuard:
         `schema` describes the class version that the state is being upgraded to.  Only the attributes and fields that
         `migrate` mentions are checked.
         """
+        changed = self._decide(self._converted_types, self._state.interface, schema)
+        found = self._code.stored_types.misfits(self._attributes(), self._state.timers.table, changed)
+        if found:
+            raise refusal(f"{text}: convert every such value in migrate" for text in found.values())
+
+    def _converted_types(self, stored: Interface, schema: ClassSchema) -> dict[str, str]:
         types = self._code.stored_types
         logged = history.recorded_types(schema.interface) or {}
         changed = {}
-        for place, text in self.changed_types(self._state.interface).items():
+        for place, text in self.changed_types(stored).items():
             # The running code may be of an even later version than `schema`.  Skip annotations on which they disagree.
             if logged.get(place) == types.texts[place] and self._code.usage.migrates(name_of(place)):
                 changed[place] = text
-        found = types.misfits(self._attributes(), self._state.timers.table, changed)
-        if found:
-            raise refusal(f"{text}: convert every such value in migrate" for text in found.values())
+        return changed
 
     def require_visible_methods(self, schema: ClassSchema) -> None:
         """Raise if `migrate` has left a dropped attribute in place that has the name of a method in the new version.
@@ -294,7 +299,8 @@ class EditGuard:
             return
         subject = self._state.subject
         hidden = [name for name in losses.hidden_methods(subject, schema.interface) if name in schema.methods]
-        for kind, name in losses.fields_turned_methods(self._code.layouts, schema.interface, self._state.interface):
+        turned = self._decide(losses.fields_turned_methods, self._code.layouts, schema.interface, self._state.interface)
+        for kind, name in turned:
             stored_objects = reached([vars(subject)], skipped=()).values()
             if any(isinstance(stored, kind) and name in vars(stored) for stored in stored_objects):
                 hidden.append(f"{kind.__name__}.{name}")

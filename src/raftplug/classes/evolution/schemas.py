@@ -26,7 +26,7 @@ superseded, has_copies   see `undeclared.py`
 from __future__ import annotations
 
 import enum
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Any, Final, NamedTuple
 from zlib import crc32
 
@@ -147,6 +147,23 @@ def attributes_of(interface: Interface) -> set[str]:
     return {*interface["attributes"], *interface.get("early", ()), *interface.get("given", ())}
 
 
+def new_attributes(interface: Interface, schema: ClassSchema) -> list[str]:
+    """Return the attributes of a schema that a state with this interface has never been given."""
+    had = attributes_of(interface)
+    return [name for name in schema.interface["attributes"] if name not in had]
+
+
+def newly_declared_fields(old: Interface, schema: ClassSchema) -> dict[str, set[str]]:
+    """Return, by class, the fields that a schema declares, and that `old` lists neither as declared nor as early."""
+    added = {}
+    for name, fields in old["classes"].items():
+        early = old.get("early_fields", {}).get(name, ())
+        names = set(schema.interface["classes"].get(name, ())).difference(fields, early)
+        if names and name in schema.interface["fields"]:
+            added[name] = names
+    return added
+
+
 def missing_defaults(defaults: Defaults, had: dict[str, list[str]], required: dict[str, list[str]]) -> Defaults:
     """Return the subset of a schema's defaults for the fields that stored objects may lack.
 
@@ -166,7 +183,9 @@ def missing_defaults(defaults: Defaults, had: dict[str, list[str]], required: di
     return missing
 
 
-def interface_ahead(old: Interface, schema: ClassSchema, added: Iterable[str], held: dict[str, set[str]]) -> Interface:
+def interface_ahead(
+    old: Interface, schema: ClassSchema, added: Iterable[str], held: Mapping[str, set[str]]
+) -> Interface:
     """Return a state's new interface after applying the schema of a class version that is still being rolled out.
 
     The result still describes the old version, because callers and members with the old code rely on it.  The new
@@ -234,6 +253,16 @@ def interface_at(old: Interface, schema: ClassSchema, keeps_ahead: bool) -> Inte
     record = history.continued(old, new, is_upgrade=not keeps_ahead)
     interface = new | {"timers": dict(sorted(timers.items()))} | record
     return _annotated(interface, old, schema, notes)
+
+
+def interface_sharing(old: Interface, common: Interface) -> Interface:
+    """Return a keyed object's interface with `common`, the entries that all objects of its group share."""
+    return old | common | {"fields": old["fields"] | common["fields"]}
+
+
+def interface_holding(old: Interface, held: tuple[str, ...]) -> Interface:
+    """Return an interface in which the timers of exactly these methods are suspended."""
+    return {key: value for key, value in old.items() if key != "held"} | ({"held": [*held]} if held else {})
 
 
 def _annotated(interface: Interface, old: Interface, schema: ClassSchema, notes: Interface) -> Interface:

@@ -28,6 +28,8 @@ def warn_of_stopped(kind: type, types: Types, schema: ClassSchema, old: Interfac
         kind, types, schema: the class, its declared classes, and its new description in the Raft log.
         old, timers: the state's previous class description, and its stored timers.
     """
+    if not schema.timer_ids:
+        return
     with suppress(Exception):  # This runs while every replica applies a log entry, so it must not fail.
         for method in sorted(_stopped(schema, old, timers)):
             if _may_repeat(kind, tuple(types.classes().values()), method):

@@ -12,9 +12,10 @@ import typing
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from datetime import date, datetime
+from functools import cache, partial
 from itertools import repeat
 from types import NoneType, UnionType
-from typing import Any, Final, get_args, get_origin
+from typing import Any, Final, NamedTuple, get_args, get_origin
 
 from raftplug.classes.evolution.history import MACHINE_OWNER, name_of, owner_of, place_of
 from raftplug.classes.tracking.carried import reached
@@ -29,6 +30,7 @@ _COLLECTIONS: Final = (list, tuple, set, frozenset, deque)
 # The numeric promotions that type checkers allow.
 _ALSO_ALLOWED: Final[dict[type, tuple[type, ...]]] = {float: (int,), complex: (int, float)}
 _DEPTH: Final = 6  # The maximum container nesting to follow in an annotation, which may be recursive.
+_MAX_ANNOTATIONS: Final = 1_000
 
 _URL: Final = "Url"
 _PYDANTIC_TESTS: Final[dict[str, Callable[[Any], bool]]] = {
@@ -57,6 +59,7 @@ class StoredTypes:
 
     def __init__(self, classes: Mapping[str, type]) -> None:
         self._classes = classes
+        self._fit = cache(_Fit)  # It remembers how to test each annotation.
         self._annotations: dict[str, Any] = {}
         for owner, kind in classes.items():
             found = annotations_of(kind)
@@ -89,7 +92,7 @@ class StoredTypes:
             # not caused by this code change.
             allows_none = "None" not in changed[place]
             allows_enum_values = is_model(kind) and bool(kind.model_config.get("use_enum_values"))
-            misfit = _Fit(allows_none, allows_enum_values).misfit(value, self._annotations[place], _DEPTH)
+            misfit = self._fit(allows_none, allows_enum_values).misfit(value, self._annotations[place], _DEPTH)
             if misfit is not None:
                 title = f"{kind.__name__}.{name_of(place)}"
                 # `rehearsal.misfits` replaces " is now " in this text.
@@ -129,6 +132,15 @@ def describe_misfit(title: str, annotation: Any, value: Any, allows_none: bool) 
     return f"{title} is annotated as {_text(annotation)}, which a stored {misfit} does not fit"
 
 
+class _Option(NamedTuple):
+    """One of the types that an annotation allows."""
+
+    fits: Callable[[Any], bool]
+    kind: Any
+    arguments: tuple[Any, ...]
+    has_parts: bool
+
+
 class _Fit:
     """Checks values against annotations.
 
@@ -138,40 +150,59 @@ class _Fit:
     def __init__(self, allows_none: bool, allows_enum_values: bool) -> None:
         self._allows_none = allows_none
         self._allows_enum_values = allows_enum_values
+        # By an annotation's id: its alternatives, and the annotation, whose id must not be reused meanwhile.
+        self._options: dict[int, tuple[list[_Option], Any]] = {}
 
     def misfit(self, value: Any, annotation: Any, depth: int) -> str | None:
         """Return the class name of the value, or of a nested item, that does not fit; None if everything fits."""
         if not depth or (value is None and self._allows_none):
             return None
         found: str | None = _class_of(value).__name__
-        for kind, arguments in _alternatives(annotation):
-            if self._is_instance(value, kind, arguments):
-                inner = (self.misfit(part, hint, depth - 1) for part, hint in _parts(value, kind, arguments))
-                found = next(filter(None, inner), None)
-                if found is None:
-                    break
+        for fits, kind, arguments, has_parts in self._options_of(annotation):
+            if fits(value):
+                for part, hint in _parts(value, kind, arguments) if has_parts else ():
+                    if (found := self.misfit(part, hint, depth - 1)) is not None:
+                        break
+                else:
+                    return None
         return found
 
-    def _is_instance(self, value: Any, kind: Any, arguments: tuple[Any, ...]) -> bool:
-        """Return whether `value` fits the type `kind` with these type arguments.  A container's items are ignored."""
+    def _options_of(self, annotation: Any) -> list[_Option]:
+        known = self._options.get(id(annotation))
+        if known is None:
+            options = [
+                _Option(self._test(kind, arguments), kind, arguments, _has_parts(kind, arguments))
+                for kind, arguments in _alternatives(annotation)
+            ]
+            if len(self._options) >= _MAX_ANNOTATIONS:
+                self._options = {}
+            known = self._options[id(annotation)] = options, annotation
+        return known[0]
+
+    def _test(self, kind: Any, arguments: tuple[Any, ...]) -> Callable[[Any], bool]:
+        """Return the test for the type `kind` with these type arguments.  It ignores a container's items."""
         if kind is Any:
-            return True
+            return lambda _: True
         if kind is typing.Literal:
-            return value in arguments
+            return lambda value: value in arguments
         if typing.is_typeddict(kind):
-            return isinstance(value, dict)
+            return lambda value: isinstance(value, dict)
         if _is_pydantic(kind) and _name_of_class(kind) in _PYDANTIC_TESTS:
-            return _PYDANTIC_TESTS[_name_of_class(kind)](value)
-        if kind is date and isinstance(value, datetime):
-            return False  # A datetime is an instance of date, but never equals a date.
+            return _PYDANTIC_TESTS[_name_of_class(kind)]
+        if kind is date:  # A datetime is an instance of date, but never equals a date.
+            return lambda value: not isinstance(value, datetime) and issubclass(_class_of(value), date)
         if kind is tuple and arguments and ... not in arguments:
-            return isinstance(value, tuple) and len(value) == len(arguments)
+            return lambda value: isinstance(value, tuple) and len(value) == len(arguments)
         if self._allows_enum_values and issubclass(kind, enum.Enum):
-            return any(value in (member, member.value) for member in kind)
-        try:
-            return issubclass(_class_of(value), (kind, *_ALSO_ALLOWED.get(kind, ())))
-        except TypeError:  # A `typing.Protocol`, which only a type checker can test.
-            return True
+            return lambda value: any(value in (member, member.value) for member in kind)
+        return partial(_has_class, (kind, *_ALSO_ALLOWED.get(kind, ())))
+
+
+def _has_class(kinds: tuple[type, ...], value: Any) -> bool:
+    try:
+        return issubclass(_class_of(value), kinds)
+    except TypeError:  # A `typing.Protocol`, which only a type checker can test.
+        return True
 
 
 def _class_of(value: Any) -> type:
@@ -179,12 +210,15 @@ def _class_of(value: Any) -> type:
     return kind
 
 
+def _has_parts(kind: Any, arguments: tuple[Any, ...]) -> bool:
+    """Return whether a type also says what its items must be."""
+    return typing.is_typeddict(kind) or bool(arguments and kind is not typing.Literal and not has_fields(kind))
+
+
 def _parts(value: Any, kind: Any, arguments: tuple[Any, ...]) -> Iterator[tuple[Any, Any]]:
     """Yield the items of a container, each with its annotation."""
     if typing.is_typeddict(kind):
         yield from ((value[key], hint) for key, hint in annotations_of(kind).items() if key in value)
-    elif not arguments or kind is typing.Literal or has_fields(kind):
-        return
     elif isinstance(value, dict):
         for items, hint in zip((iter(value), iter(value.values())), arguments, strict=False):
             yield from zip(items, repeat(hint))

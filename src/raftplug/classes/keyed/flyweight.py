@@ -64,7 +64,7 @@ class Flyweight:
         shaper = self.state.shaper
         for position, step in enumerate(steps):
             if step.upgrade is None:
-                shaper.apply_schema(step.schema, step.time_us)
+                shaper.apply_schema(step.schema, step.time_us, is_fresh=not (position or self.group.upgrades))
                 continue
             # Before running `migrate`, apply all later schemas too.  A later deployment may have fixed `migrate`, and
             # the fixed code may need the attributes that those schemas add.
