@@ -149,11 +149,23 @@ def test_incremental_snapshot_makes_a_randomly_diverged_replica_equal_to_the_sen
         for _ in range(chance.randrange(1, 3)):
             act(donor)
             save(donor)
-        patch = list(donor.machine.patches.make(one.machine.patches.doubtful(sure).low)[1])
-        assert one.machine.patches.fits(sure, iter(patch))
+        patch = list(donor.machine.patches.make(one.machine.patches.doubtful(sure).low, verifies=False)[1])
+        assert one.machine.patches.fit(sure, iter(patch)).has_same_rows
         one.machine.load_snapshot(donor.at.index, 1, iter(patch))
         one.at.index, one.at.time_us = donor.at.index, donor.at.time_us
         assert state(one) == state(donor)
+
+
+@pytest.mark.parametrize("verifies", [False, True])
+def test_patch_that_would_leave_other_rows_than_the_sources_must_be_verified(tmp_path, verifies):
+    one, donor = (Driven(Blob, tmp_path / name) for name in ("one", "donor"))
+    for each, data in (one, b"one"), (donor, b"two"):
+        each.call("old", "put", data)
+        sure = save(each)
+    donor.call("new", "put", b"new")
+    save(donor)
+    fit = one.machine.patches.fit(sure, donor.machine.patches.make(sure, verifies)[1])
+    assert (fit.is_partial, fit.has_same_rows, fit.may_apply) == (False, False, verifies)
 
 
 def test_rows_of_old_and_new_schemas_are_readable_after_an_incremental_snapshot(tmp_path):

@@ -25,7 +25,10 @@ MUTANTS = (
                 ("has a forgotten base", "classes/store/changes.py", "Changes.since", "return None", "return found"),
             ),
             GROUP + "full_snapshot_is_copied_if_a_checkpointed_row_differs_outside_the_patch": (
-                ("trusts doubtful rows", PATCHES, "Patches.fits", "changes.includes(own)", "True"),
+                ("trusts doubtful rows", PATCHES, "Patches.fit", "changes.includes(own)", "True"),
+            ),
+            DISK + "patch_that_would_leave_other_rows_than_the_sources_must_be_verified": (
+                ("trusts any sum", PATCHES, "Patches.fit", "row_sum == head.get(_ROW_SUM)", "True"),
             ),
             GROUP + "full_snapshot_is_copied_if_a_replica_diverges_with_identical_code": (
                 ("follows equal code", HEALING, "Resync._find_base", "verifier.distrust_until", "False"),

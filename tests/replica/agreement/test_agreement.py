@@ -559,7 +559,8 @@ def test_seal_survives_an_encode_decode_round_trip(seal):
 
 @given(st.integers(0, len(Report._fields) - 1), st.none() | NUMBERS | st.binary() | st.lists(NUMBERS), st.binary())
 def test_corrupted_report_or_seal_decodes_to_valid_fields_or_raises_malformed_message(place, value, data):
-    fields = [1, 0, b"", False, False, False, 0, False, True, False, [], 0, 0, [], 0, 0, [], [], "", 0, [], 0, False]
+    fields = [1, 0, b"", False, False, False, 0, False, True, False, [], 0, 0, [], 0, 0, [], [], "", 0, [], 0]
+    fields += [False] * 3
     kind, fields[place] = type(fields[place]), value
     with contextlib.suppress(MalformedMessage):
         assert type(Report.decode(codec.encode(fields))[place]) is kind

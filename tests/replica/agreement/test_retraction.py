@@ -77,7 +77,15 @@ def test_replica_is_not_ready_while_it_rebuilds_a_damaged_state():
 
 @cases(
     ("fields", "omitted"),
-    [({}, 4), ({"since": 1}, 2), ({"patch": [1]}, 2), ({"retracted": 7}, 1), ({"awaits_migration": True}, 0)],
+    [
+        ({}, 6),
+        ({"since": 1}, 4),
+        ({"patch": [1]}, 4),
+        ({"retracted": 7}, 3),
+        ({"awaits_migration": True}, 2),
+        ({"stays": True}, 0),
+        ({"compares": True}, 0),
+    ],
 )
 def test_encoded_report_omits_only_unused_trailing_fields(fields, omitted):
     body = REPORT._replace(**fields).encode()

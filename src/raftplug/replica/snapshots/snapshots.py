@@ -76,6 +76,7 @@ class Patch:
         wanted: the minimum index that the patch must reach.
         waits_until: when the patch is refused if its checkpoint has not been taken, in µs.
         used_us: when the member last asked for the patch, or for one of its pieces.
+        verifies: whether all rows are checked first.
         making: holds the patch's pieces, once building has started.
         is_refused: whether the member must copy the whole snapshot instead.
     """
@@ -84,6 +85,7 @@ class Patch:
     wanted: int
     waits_until: int
     used_us: int
+    verifies: bool = True
     making: SnapshotBuilder | None = None
     is_refused: bool = False
 
