@@ -16,6 +16,7 @@ class Meter:
 
 class Account(Billing):
     version = 2
+    migrate_keeps = ("api_key", "plan")
 
     def __init__(self) -> None:
         super().__init__()

@@ -157,7 +157,7 @@ class Run:
 
         began = time.time()
         call_all(Account.open, lambda n: (f"plan-{n % PLANS}", billing_load.api_key(n)))
-        self._instant = round(time.time() + 1.2 * (time.time() - began) + QUIET_S + 10)
+        self._instant = round(time.time() + 2.5 * (time.time() - began) + QUIET_S + 10)
         call_all(Account.close_at, lambda n: (datetime.fromtimestamp(self._instant, UTC),))
 
     def play(self, rate: float, last_phase: str) -> None:

@@ -19,6 +19,8 @@ schema_changes.py   applies a new schema or version of the class to the group
 steps.py            the schemas and upgrades that have not been applied to all rows yet
 sweep.py            applies those to all rows in the background
 edit_check.py       checks changed code against the stored objects when it first starts
+object_check.py     continues that check after the startup
+indexed_class.py    tells which indexes outlast a restart, an edit or a migration
 inspected.py        loads and migrates copies of objects, to rehearse a code change
 unmigrated.py       corrects an object whose migration fails
 patches.py          resynchronizes a replica by copying only the changed rows
