@@ -88,6 +88,8 @@ async def _failure(node: Node, group: str, row: dict[str, Any]) -> str | None:
         # The installed state machine code cannot reproduce an outcome (a write's result and state change) that callers
         # may have seen.  Leave out the details, because this route needs no token.
         return "it needs other code: see `raftplug status`"
+    if "checking_objects" in codes:
+        return "this replica is checking its objects against changed code"
     if "index_building" in codes and not row["ready"]:
         return "this replica is building its indexes"
     # Readiness is normally tested with a read, except in two cases.  A witness has no state to read.  And during a

@@ -42,6 +42,11 @@ class Notifier:
         self._is_ready = True
         self._send("READY=1")
 
+    def ready_unless_checking(self, node: Node) -> None:
+        """Report that the node is running, once it has accepted its code.  Until then, a rollout must not go on."""
+        if not self._is_ready and not node._is_checking():
+            self.ready()
+
     def stopping(self) -> None:
         """Report that the node has begun to shut down."""
         self._send("STOPPING=1\nSTATUS=stopping")
