@@ -2,7 +2,7 @@
 
 Each version needs a step in `migrate`.  Its methods handle only that version's state, and never test
 `logged.version()`.  Each call, timer and migration step appends a row to the object's *journal*, from which
-journals.py learns the order in which they ran.
+journals.py learns the order in which they ran.  Of its two indexes, `migrate` keeps one and changes the other.
 """
 
 from __future__ import annotations
@@ -11,14 +11,17 @@ from random import Random
 from typing import Any, Final, NamedTuple
 
 _TEMPLATE: Final = """\
-from raftplug import Replicated, logged, replicated
+from raftplug import Replicated, indexed, logged, replicated
 
 
+@indexed("euros", "rows")
 class Book(Replicated):
     version = {version}
+    migrate_keeps = ("euros",)
 
     def __init__(self):
         self.journal: list = []
+        self.euros = self.rows = 0
         {declarations}
 
     @replicated
@@ -30,6 +33,8 @@ class Book(Replicated):
 
     def _add(self, event, euros):
         self.journal.append([event, euros, {version}])
+        self.euros += euros
+        self.rows += 1
         {additions}
 
     def statement(self):
@@ -41,6 +46,7 @@ class Book(Replicated):
 _MIGRATE: Final = """
     def migrate(self, old_version):
         self.journal.append(["migrate", 0, old_version + 1])
+        self.rows += 1
 """
 
 

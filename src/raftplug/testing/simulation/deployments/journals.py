@@ -15,7 +15,7 @@ from itertools import count
 from typing import Any, Final
 
 from raftplug.base.constants import LINEARIZABLE
-from raftplug.classes.calls import ATOMICALLY, ONCE
+from raftplug.classes.calls import ATOMICALLY, FIND, ONCE
 from raftplug.core import Future
 from raftplug.errors import ClusterError, OutcomeUnknown, SessionExpired
 from raftplug.testing.simulation.deployments.conversions import Schema
@@ -102,6 +102,7 @@ class Depositors:
         accounts: what the callers know of each object, by key.  A single instance has only the key "book".
         keys: the keys of the objects that get random calls.
         may_fail: whether a client's call may time out or be refused.
+        keeps_index: whether the index in `migrate_keeps` must answer while no call may fail.
         waiting: the number of client calls in flight.
     """
 
@@ -110,6 +111,7 @@ class Depositors:
         self.keys = ["book"]
         self.is_on = False
         self.may_fail = True
+        self.keeps_index = False
         self.waiting = 0
         self._stage = stage
         self._replicas = replicas
@@ -130,9 +132,27 @@ class Depositors:
         key = chance.choice(self.keys)
         if chance.random() < 0.7:
             self.deposit(caller, key)
+        elif self._stage.setup.kind is Kind.KEYED and chance.random() < 0.5:
+            self._search(caller, key)
         else:
             read = self._load.send(caller, LINEARIZABLE, ["statement"], key, CLIENT_TIMEOUT_MS)
             self._track(read, caller, key, None)
+
+    def _search(self, caller: Host | Client, key: str) -> None:
+        """Search the kept index for an object, which must have at least the deposits that have been answered."""
+        least = sum(euros or 0 for _, euros in self.accounts[key].answers)
+        must_answer = self.keeps_index and not self.may_fail and isinstance(caller, Client)
+
+        def check(future: Future) -> None:
+            error = future.exception(0)
+            self._stage.note(caller.id, "searches for", key, "->", error or future.result(0))
+            if error is None and least and key not in future.result(0)[0]:
+                self._stage.raise_soon(Violation(f"index: {key} has {least} euros or more, but a search missed it"))
+            if error is not None and must_answer:
+                self._stage.raise_soon(Violation(f"index: a kept index must answer, but a search raised {error}"))
+
+        query = {FIND: {"index": "euros", "at_least": least}}
+        self._load.send(caller, LINEARIZABLE, query, None, CLIENT_TIMEOUT_MS).add_done_callback(check)
 
     def deposit(self, caller: Host | Client, key: str) -> Future:
         """Begin a deposit.  Some set a timer, have an idempotency key, or are a transaction."""

@@ -5,6 +5,7 @@ nothing, so this script also checks that:
 
 - the group serves as long as a quorum is running and one of its voters has the old code;
 - no client call fails during a rollout that follows the manual;
+- the indexes are right, and the one that `migrate` keeps answers throughout such a rollout;
 - a member that stays down delays the new version only for the stated time, and `status` warns of that beforehand.
 """
 
@@ -15,9 +16,10 @@ from dataclasses import replace
 from functools import partial
 from itertools import count
 from random import Random
-from typing import Final
+from typing import Any, Final
 
 from raftplug.base.constants import LINEARIZABLE
+from raftplug.classes.calls import FIND
 from raftplug.core import Future
 from raftplug.testing.simulation.deployments.conversions import Schema
 from raftplug.testing.simulation.deployments.editions import Kind
@@ -64,8 +66,11 @@ class Migrations:
         if len(self._voters) > 1:
             rollouts += [self._with_kills, self._with_kills]
         self._bootstrap_group()
-        for _ in range(self._author.choice(_ROUNDS)):
+        for round in range(self._author.choice(_ROUNDS)):
+            version = self._schema.version
             self._edit()
+            # In a later round, the previous sweep may not have ended.
+            self._callers.keeps_index = not round and self._schema.version == version + 1
             roll_out = self._author.choice(rollouts)
             self._stage.fault("upgrade", self._new, roll_out.__name__.replace("_", " ").strip())
             self._callers.is_on = True
@@ -307,4 +312,14 @@ class Migrations:
         journal, statement = read.result(0)
         account.answers.append((statement, None))
         account.check(journal, self._schemas)
-        return not account.awaits_timers(journal)
+        return not account.awaits_timers(journal) and self._is_indexed(host, key, journal)
+
+    def _is_indexed(self, host: Host, key: str, journal: list[Any]) -> bool:
+        """Return whether a replica's indexes have the object's values.  A wrong index makes the audit time out."""
+        if self._stage.setup.kind is not Kind.KEYED or not any(euros for _, euros, _ in journal):
+            return True
+        for index, value in ("euros", sum(euros for _, euros, _ in journal)), ("rows", len(journal)):
+            search = self._load.send(host, LINEARIZABLE, {FIND: {"index": index, "equals": value}}, None)
+            if not self._succeeds(search) or key not in search.result(0)[0]:
+                return False
+        return True

@@ -142,7 +142,7 @@ class MonthsEnd:
 
     def _start_nodes(self) -> None:
         stage = self._stage
-        limits = {"history_bytes": self._outbox_bytes}
+        limits: dict[str, Any] = {"history_bytes": self._outbox_bytes}
         if not self._has_faults:
             limits["max_unapplied_bytes"] = 64 << 20  # With less, calls would wait for room in the log.
         if self._growth:
