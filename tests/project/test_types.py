@@ -78,6 +78,13 @@ async def keyed(client: Client) -> None:
     assert_type(await raftplug.outbox(later).retry_messages(await raftplug.outbox(later).failed_messages()), int)
     both = raftplug.Call("a", Stock.add, "tea"), raftplug.Call.delete("b")
     assert_type(await later.atomically(*both), tuple[int, bool])
+    assert_type(stocks.call_many(both[0], both[0]), list[int | Exception])
+    assert_type(await later.call_many(both[1]), list[bool | Exception])
+    assert_type(stocks.owner("name"), str | None)
+    assert_type(await later.names("a"), list[str])
+    assert_type(raftplug.logged.unclaim("name"), bool)
+    assert_type(outbox.fail_batch(outbox.receive_lanes(500)[0], "down"), int)
+    assert_type(outbox.discard_lane("a", "ledger"), int)
     raftplug.Call("a", Stock.add, 1)  # wrong
     assert_type(await later["a"](Stock.add, "tea"), int)
     await later["a"](Stock.add, 1)  # wrong

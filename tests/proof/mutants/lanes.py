@@ -4,6 +4,7 @@ from mutants.mutant import Mutant
 
 _BACKLOG = "classes/ledger/backlog.py"
 _TEST = "tests/classes/ledger/test_outbox_lanes.py::test_"
+_BATCHES = "tests/classes/ledger/test_lane_batches.py::test_"
 
 MUTANTS = (
     Mutant(
@@ -58,7 +59,7 @@ MUTANTS = (
         "a worker whose lease has ended keeps the message",
         _BACKLOG,
         "Backlog.keep",
-        "not self._is_leased(id, attempt)",
+        "self._leased_head(id, attempt) != id",
         "id not in self.leases",
         tests=(_TEST + "kept_message_survives_a_restart_and_blocks_its_lane_until_it_is_retried",),
     ),
@@ -87,11 +88,35 @@ MUTANTS = (
         tests=(_TEST + "newest_reserve_goes_to_the_newest_message_that_is_neither_waiting_nor_kept",),
     ),
     Mutant(
+        "an acknowledgement hands a leased batch to another worker",
+        _BACKLOG,
+        "Backlog.acknowledge",
+        "head <= batch.last and left_us > 0",
+        "False",
+        tests=(_BATCHES + "each_lane_has_a_list_and_stays_with_its_worker_until_that_is_done",),
+    ),
+    Mutant(
+        "a stale worker fails a message of the next batch",
+        "classes/ledger/lane_batches.py",
+        "Tag.token",
+        "self.deliveries * SPARE",
+        "SPARE",
+        tests=(_BATCHES + "expired_lease_resumes_in_order_and_its_worker_cannot_touch_the_next_one",),
+    ),
+    Mutant(
+        "a failed transaction keeps its claims",
+        "classes/ledger/claims.py",
+        "Claims.roll_back",
+        "self.pending.clear()",
+        "pass",
+        tests=("tests/classes/keyed/test_unique_names.py::test_failed_call_or_transaction_changes_no_name",),
+    ),
+    Mutant(
         "an overfull outbox delivers batches",
         _BACKLOG,
-        "Backlog.receive_many",
-        "limit = 1",
-        "pass",
+        "Backlog._batch_limit",
+        "return 1 if",
+        "return wanted if",
         tests=(_TEST + "batch_has_one_message_while_the_outbox_is_well_over_its_limit",),
     ),
     Mutant(
@@ -106,7 +131,7 @@ MUTANTS = (
         "a timer that needs a lane fails before protocol 9",
         "old_data/class_rules.py",
         "needs_later_rules",
-        " or NEEDS_LANES in str(raised)",
+        " NEEDS_LANES,",
         "",
         tests=(_TEST + "entry_before_protocol_9_is_refused_as_by_earlier_releases_and_a_timer_waits",),
     ),

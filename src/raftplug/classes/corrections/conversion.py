@@ -81,15 +81,22 @@ def is_deeper(data: Any, levels: int) -> bool:
 
 
 def _without_repetitions(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    for name, count in Counter(name for name, _ in pairs).items():
-        if count > 1:
-            raise ValueError(f"{short(name)} is given twice")
-    return dict(pairs)
+    mapping = dict(pairs)
+    if len(mapping) < len(pairs):
+        repeated = next(name for name, count in Counter(name for name, _ in pairs).items() if count > 1)
+        raise ValueError(f"{short(repeated)} is given twice")
+    return mapping
 
 
 def _canonical(data: Any) -> str:
     """Return a canonical string for comparing JSON values.  Unlike `==`, it distinguishes 1, 1.0 and true."""
     return json.dumps(data, sort_keys=True, default=float)
+
+
+def _expects_only(kind: type, place: Place) -> bool:
+    """Return whether a place's annotation and its stored values all have this class, and there is one of either."""
+    kinds = {*map(type, place.examples())}
+    return kinds <= {kind} if place.annotation is kind else place.annotation is UNKNOWN and kinds == {kind}
 
 
 class Converter:
@@ -112,6 +119,8 @@ class Converter:
 
     def convert(self, given: Any, place: Place) -> Any:
         """Convert JSON to the type expected at `place`.  Raise InvalidArgument if it does not fit or is ambiguous."""
+        if type(given) in (int, str) and _expects_only(type(given), place):
+            return given  # Most values of an import.
         annotated = choices_of(place.annotation)
         allows_any = Choice(Any) in annotated
         if place.stored is not UNKNOWN and self._text_of(place.stored) == _canonical(given):

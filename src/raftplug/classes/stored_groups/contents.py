@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
+from itertools import groupby
+from operator import itemgetter
 from typing import Any, Final, NamedTuple
 
 from raftplug import codec
@@ -13,6 +15,8 @@ from raftplug.classes.evolution import history, undeclared
 from raftplug.classes.keyed.execution import PREFIX
 from raftplug.classes.keyed.group import GroupState
 from raftplug.classes.keyed.steps import Steps
+from raftplug.classes.ledger.claims import claim_in
+from raftplug.classes.ledger.ledger import has_claims
 from raftplug.classes.snapshots import FORMAT
 from raftplug.classes.store.rows import Frames
 from raftplug.classes.stored.json_forms import to_json
@@ -43,6 +47,10 @@ class StoredObject(NamedTuple):
     body: Body
     revision: str | None = None
     superseded: frozenset[str] = frozenset()
+
+    def timer_count(self) -> int:
+        """Return the number of pending and failed timers."""
+        return sum(bool(id) for id, _ in self.body.timers.items)
 
     def without_superseded(self) -> StoredObject:
         """Remove obsolete values, such as that under a renamed field's old name, in place.  Return this object.
@@ -123,6 +131,7 @@ class Contents:
 
     Attributes:
         count: the number of objects.
+        has_names: whether any object has claimed a name.
     """
 
     def __init__(self, pieces: Iterator[bytes], decoder_class: type[BodyDecoder] = BodyDecoder) -> None:
@@ -137,6 +146,7 @@ class Contents:
         self._conversions: dict[int, Conversion] = {}
         self._failure: str | None = None
         self.count = 1
+        self.has_names = self._is_keyed and has_claims(head["ledger"])
         if self._is_keyed:
             group = GroupState.from_plain(head["objects"])
             self._version = group.version
@@ -206,6 +216,13 @@ class Contents:
             else:
                 conversion.apply(body, decoder)
                 yield StoredObject(key, self._version, body, revision, conversion.superseded)
+
+    def names(self) -> Iterator[tuple[str, list[str]]]:
+        """Yield the key and the names of each object that has claimed some, in key order."""
+        rows = (row for table, rows in self._frames.rows() if table == "receipts" for row in rows)
+        claims = filter(None, (claim_in(key) for key, *_ in rows))
+        for owner, own in groupby(claims, key=itemgetter(0)):
+            yield owner, [name for _, name in own]
 
     def _rows(self) -> Iterator[tuple[bytes, int, bytes]]:
         """Yield each object's key, schema version (the number of its class description) and encoded content."""
