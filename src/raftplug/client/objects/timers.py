@@ -6,16 +6,15 @@ from collections.abc import Iterator
 from typing import Any, cast
 
 from raftplug.classes import calls
-from raftplug.classes.calling import protocol_waits
 from raftplug.classes.calling.failed_timer_calls import FailedTimer, FailedTimerSteps
 from raftplug.classes.calling.proxies import Calls
 from raftplug.classes.stored.json_forms import plain_to_json
 from raftplug.client.client import Client
 from raftplug.client.objects.export import addressed, show_object, timers_of_all_objects
+from raftplug.client.objects.protocols import awaiting_protocol_10
 from raftplug.errors import InvalidArgument, QueryFailed
 from raftplug.facade import Steps, sync
 from raftplug.inspection.foreign import short
-from raftplug.runtime.threads import clock_of
 
 
 class _PlainCalls:
@@ -34,13 +33,7 @@ class _PlainCalls:
     propose_for_any_class = propose
 
     def await_protocol_10(self, what: str) -> Steps[Any]:
-        clock = clock_of(self._client)
-        end = clock() + self._timeout
-
-        def waiting(query: Any, seconds: float | None) -> Steps[Any]:
-            return (yield self._client.wait_async(query, seconds))
-
-        return protocol_waits.awaiting_protocol_10(what, waiting, lambda: max(0.0, end - clock()))
+        return awaiting_protocol_10(self._client, self._timeout, what)
 
 
 class GroupTimers(FailedTimerSteps):

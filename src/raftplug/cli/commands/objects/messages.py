@@ -29,6 +29,7 @@ _ALL: Final = "all"
 )
 @click.option("--retry", metavar="ID", help="Deliver the kept message with this ID again; `all` retries all of them.")
 @click.option("--discard", metavar="ID", help="Remove the kept message with this ID; `all` removes all of them.")
+@click.option("--discard-lane", metavar="LANE", help="Remove all messages of this lane of the object KEY, kept or not.")
 @yes
 @show_secrets
 @options.request_options(60.0)
@@ -40,6 +41,7 @@ def command(
     limit: int,
     retry: str | None,
     discard: str | None,
+    discard_lane: str | None,
     yes: bool,
     show_secrets: bool,
 ) -> None:
@@ -51,7 +53,7 @@ def command(
 
     BLOCKS tells whether later messages wait in the message's lane.
 
-    A retried message starts again with attempt 1. --discard asks for confirmation.
+    A retried message starts again with attempt 1. --discard and --discard-lane ask for confirmation.
 
     \b
     Examples:
@@ -61,14 +63,18 @@ def command(
     from raftplug.classes import calls
     from raftplug.client.objects.export import check_key, is_keyed
 
-    if retry is not None and discard is not None:
-        raise click.UsageError("--retry and --discard exclude each other")
+    if [retry, discard, discard_lane].count(None) < 2:
+        raise click.UsageError("--retry, --discard and --discard-lane exclude each other")
     with target.connect() as client:
         has_keys = is_keyed(client, timeout)
-        if name is not None:
+        if name is not None or discard_lane is not None:
             check_key(client, name, timeout)
         kept = (row for row in _kept(client, timeout) if name in (None, row["key"]))
-        if retry is not None:
+        if discard_lane is not None:
+            confirm(f"Discard all messages of the lane {short(discard_lane)}?", yes)
+            count = _discard_lane(client, timeout, name, calls.checked_key(discard_lane, "a lane"))
+            _report("discarded", count, as_json, "")
+        elif retry is not None:
             _report("retried", _resolve(client, timeout, calls.RETRY_MESSAGES, _ids(kept, retry, name)), as_json)
         elif discard is not None:
             ids = _ids(kept, discard, name)
@@ -120,15 +126,27 @@ def _resolve(client: Client, timeout: float, request: str, ids: list[str]) -> in
     return sum(client.propose({request: part}, timeout) for part in parts)
 
 
-def _counted(count: int) -> str:
-    return f"{count:,} kept {'message' if count == 1 else 'messages'}"
+def _discard_lane(client: Client, timeout: float, key: str | None, lane: str) -> int:
+    from raftplug.classes.calls import DISCARD_LANE
+    from raftplug.client.objects.protocols import await_protocol_10
+
+    await_protocol_10(client, timeout, "lanes can be discarded")
+    total, is_empty = 0, False
+    while not is_empty:
+        count, is_empty = client.propose({DISCARD_LANE: [key or "", lane]}, timeout)
+        total += count
+    return total
 
 
-def _report(action: str, count: int, as_json: bool) -> None:
+def _counted(count: int, adjective: str = "kept ") -> str:
+    return f"{count:,} {adjective}{'message' if count == 1 else 'messages'}"
+
+
+def _report(action: str, count: int, as_json: bool, adjective: str = "kept ") -> None:
     if as_json:
         output.emit_json({action: count})
     else:
-        output.say(f"{action} {_counted(count)}")
+        output.say(f"{action} {_counted(count, adjective)}")
 
 
 def _print(rows: list[dict[str, Any]], has_more: bool, has_keys: bool, as_json: bool) -> None:
