@@ -13,7 +13,7 @@ from raftplug_shop import NotFound, Order, Product, Shop, SoldOut
 
 import raftplug
 from raftplug import idempotent
-from raftplug.errors import ClusterError, IdempotencyConflict, InvalidArgument
+from raftplug.errors import ClusterError, IdempotencyConflict, InvalidArgument, NameAlreadyClaimed
 
 Count = Annotated[int, Query(ge=1)]
 Customer = Annotated[str, Path(pattern=r"^[\w.@-]+$", max_length=100)]
@@ -33,6 +33,7 @@ async def lifespan(app: FastAPI):
 app = FastAPI(lifespan=lifespan)
 app.add_exception_handler(NotFound, lambda _, error: JSONResponse({"error": str(error)}, 404))
 app.add_exception_handler(EmptyCart, lambda _, error: JSONResponse({"error": str(error)}, 409))
+app.add_exception_handler(NameAlreadyClaimed, lambda _, error: JSONResponse({"error": str(error)}, 409))
 app.add_exception_handler(IdempotencyConflict, lambda _, error: JSONResponse({"error": str(error)}, 422))
 app.add_exception_handler(InvalidArgument, lambda _, error: JSONResponse({"error": str(error)}, 422))
 app.add_exception_handler(ClusterError, lambda _, error: JSONResponse({"error": str(error)}, 503))
@@ -89,6 +90,19 @@ async def add(request: Request, customer: Customer, product: str, count: Count =
 
 @app.get("/carts/{customer}")
 async def cart(request: Request, customer: Customer) -> dict[str, int]:
+    return await request.state.carts[customer].contents()
+
+
+@app.put("/carts/{customer}/names/{name}")
+async def share(request: Request, customer: Customer, name: str) -> None:
+    await request.state.carts[customer].share(name)
+
+
+@app.get("/shared/{name}")
+async def shared_cart(request: Request, name: str) -> dict[str, int]:
+    customer = await request.state.carts.owner(f"share:{name}")
+    if customer is None:
+        raise NotFound(f"no cart is shared as {name}")
     return await request.state.carts[customer].contents()
 
 

@@ -214,6 +214,9 @@ class Storefront(ExitStack):
         self.ask("POST", "/carts/greedy/items?product=oil", "used", status=422)
         self.post(f"/carts/greedy/items?product=oil&count={STOCK}")
         assert self.ask("GET", "/products/oil/carts") == {"customers": ["greedy"], "next": None}
+        self.ask("PUT", "/carts/greedy/names/party")
+        self.ask("PUT", "/carts/other/names/party", status=409)
+        assert self.ask("GET", "/shared/party") == {"jam": 1, "oil": STOCK}
         refused = self.post("/carts/greedy/checkout")
         assert self.ask("GET", "/carts/greedy") == {}
         outbox = raftplug.outbox(raftplug.objects(raftplug.Replicated, self.carts, PATIENCE_S))

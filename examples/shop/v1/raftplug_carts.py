@@ -31,6 +31,11 @@ class Cart(Replicated):
         self._clear()
         return id
 
+    @replicated
+    def share(self, name: str) -> None:
+        """Let others see this cart under a name that no other cart has."""
+        logged.claim(f"share:{name}")
+
     def _clear(self):
         logged.cancel(self.timer)
         self.items = {}
