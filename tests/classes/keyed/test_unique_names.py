@@ -8,7 +8,7 @@ import pytest
 import raftplug
 from raftplug import Call, logged, testing
 from raftplug.classes import calls
-from raftplug.classes.keyed import machine
+from raftplug.classes.ledger import claims
 from raftplug.errors import InvalidArgument, NameAlreadyClaimed, QuotaExceeded, TransitionFailed, Unavailable
 from raftplug.testing import VirtualCluster
 from support.carts import Driven
@@ -126,7 +126,7 @@ def test_timer_whose_name_exceeds_the_quota_is_not_overtaken(tmp_path):
 
 
 def test_number_of_names_is_limited(accounts, monkeypatch):
-    monkeypatch.setattr(machine, "MOST_NAMES", 1)
+    monkeypatch.setattr(claims, "MOST_NAMES", 1)
     accounts["a"].take("x")
     with pytest.raises(TransitionFailed, match="at most 1 names"):
         accounts["a"].take("y")

@@ -48,7 +48,8 @@ def test_each_lane_has_a_list_and_stays_with_its_worker_until_that_is_done(accou
 
 
 @pytest.mark.parametrize("acks_at_once", [False, True])
-def test_loop_without_a_break_keeps_the_order_and_untried_messages_keep_their_attempts(accounts, outbox, acks_at_once):
+@pytest.mark.parametrize("defers", [False, True])
+def test_loop_without_a_break_keeps_the_order_and_wastes_no_attempt(accounts, outbox, acks_at_once, defers):
     accounts["a"].send(5)
     handled, attempts = [], []
     for second in range(3):
@@ -56,7 +57,7 @@ def test_loop_without_a_break_keeps_the_order_and_untried_messages_keep_their_at
             for message in lane:
                 attempts.append((second, message.body, message.attempt))
                 if (message.body, message.attempt) == (2, 1):
-                    assert outbox.fail(message, "down")
+                    assert outbox.defer(message, 1) if defers else outbox.fail(message, "down")
                     continue
                 handled.append(message.body)
                 if acks_at_once:
@@ -72,8 +73,7 @@ def test_expired_lease_resumes_in_order_and_its_worker_cannot_touch_the_next_one
     accounts["a"].send(4)
     (stale,) = take(outbox)
     outbox.ack(stale[0])
-    assert outbox.defer(stale[3], 50)
-    testing.advance(accounts, 49)
+    testing.advance(accounts, 29)
     assert take(outbox) == []
     testing.advance(accounts, 2)
     (fresh,) = take(outbox)
@@ -98,6 +98,16 @@ def test_batches_that_fail_as_a_whole_are_bisected_until_only_the_poisoned_messa
     assert handled == [*range(77)]
     assert [(each.body, each.error) for each in outbox.failed_messages()] == [(77, "poison")]
     assert failures <= 10
+
+
+def test_batch_that_was_far_from_full_shrinks_at_its_first_failure(accounts):
+    outbox, sizes = raftplug.outbox(accounts), []
+    accounts["a"].send(20)
+    for _ in range(5):
+        (lane,) = take(outbox, 500)
+        sizes.append(outbox.fail_batch(lane, "down"))
+        testing.advance(accounts, 60)
+    assert sizes == [20, 15, 7, 3, 1]
 
 
 def test_one_failed_commit_of_many_lanes_costs_two_batches(accounts, outbox):

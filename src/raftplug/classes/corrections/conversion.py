@@ -106,9 +106,13 @@ class Converter:
         types: the classes that the object may store.
         uses_annotations: False if this code's annotations do not describe the stored state.
         as_is: whether to store plain JSON where neither an annotation nor a stored value determines the type.
+        zones: for an import, the names of the datetimes' time zones, by their text; None for a correction.
     """
 
-    def __init__(self, types: Types, uses_annotations: bool, as_is: bool) -> None:
+    def __init__(
+        self, types: Types, uses_annotations: bool, as_is: bool, zones: Mapping[str, Any] | None = None
+    ) -> None:
+        self._zones = zones
         self._types = types
         self._uses_annotations = uses_annotations
         self._as_is = as_is
@@ -120,7 +124,7 @@ class Converter:
     def convert(self, given: Any, place: Place) -> Any:
         """Convert JSON to the type expected at `place`.  Raise InvalidArgument if it does not fit or is ambiguous."""
         if type(given) in (int, str) and _expects_only(type(given), place):
-            return given  # Most values of an import.
+            return place.stored if place.stored == given else given  # Most values of an import.
         annotated = choices_of(place.annotation)
         allows_any = Choice(Any) in annotated
         if place.stored is not UNKNOWN and self._text_of(place.stored) == _canonical(given):
@@ -243,14 +247,15 @@ class Converter:
         """
         if len(values) == 1:
             return next(iter(values.values()))
-        if class_of(place.stored) in values:
+        # A new object's initial value says nothing about which of the allowed types an imported one has had.
+        if class_of(place.stored) in values and self._zones is None:
             return values[class_of(place.stored)]
         if int in values and type(given) is int:
             return values[int]
         # Do not infer a user's class from the neighbors.  A list of deposits may well receive a withdrawal, which has
         # the same fields.
         like_neighbors = [kind for kind in values if place.examples_of(kind) and not self._types.name_of(kind)]
-        if len(like_neighbors) == 1:
+        if len(like_neighbors) == 1 and self._zones is None:
             return values[like_neighbors[0]]
         names = " and ".join(kind.__name__ for kind in values)
         advice = 'name its type, as in {"~decimal": "1.50"} or {"~str": "1.50"}'
@@ -302,6 +307,9 @@ class Converter:
             has_zone = {example.tzinfo is not None for example in place.examples_of(kind)}
             if has_zone and (value.tzinfo is not None) not in has_zone:
                 raise Mismatch(place.path, f"a {kind.__name__} {'without' if value.tzinfo else 'with'} a UTC offset")
+        if kind is datetime and self._zones and type(given) is str and given in self._zones:
+            with _blaming(place):
+                return value.astimezone(self._types.decode({"~datetime": [given, 0, self._zones[given], None]}).tzinfo)
         if kind is datetime and value.tzinfo is not None:
             return _in_stored_zone(value, place)
         return value

@@ -61,6 +61,7 @@ class Saved(NamedTuple):
         stamp = self.stamp
         if not set(stamp.members) <= set(own.members):
             return set()
+        # An object may have failed to load because of a setting, so an index that lacks one is never trusted.
         if own.code is not None and own.code == stamp.code:
-            return set(stamp.attributes).intersection(own.attributes)
+            return set(stamp.attributes).intersection(own.attributes).difference(self.failures)
         return set(stamp.logged).intersection(own.logged).difference(self.with_classes, self.failures)

@@ -6,7 +6,8 @@ message before it has acknowledged the earlier ones, that failure is attached to
 
 A message behind the head may never be tried, so its delivery counts as an attempt only once the lease reaches it.
 Until then it is a *spare* delivery.  Each delivery of either kind halves the batch in which the message may come next.
-So a batch that fails as a whole is bisected, and only a message that has failed alone is kept.
+A batch that is far from full counts as several.  So a batch that fails as a whole is bisected, and only a message that
+has failed alone is kept.
 
 A row's tag has the attempts in its low bits, and the spare deliveries above.  A worker proves its lease with a *token*:
 the attempt, with the number of all deliveries above it.  A message that was received in another way has only the

@@ -38,12 +38,15 @@ _BOOKKEEPING: Final = frozenset({UNSET, EXTRA, PRIVATE, "_attrs_cached_hash"})
 _Path = tuple[str | int, ...]
 
 
-def to_json(value: Any, secrets: bool = False) -> Any:
-    """Convert a stored value to data that `json.dumps` accepts.  Secrets become `HIDDEN` unless `secrets` is true."""
+def to_json(value: Any, secrets: bool = False, zones: dict[str, str] | None = None) -> Any:
+    """Convert a stored value to data that `json.dumps` accepts.  Secrets become `HIDDEN` unless `secrets` is true.
+
+    `zones` receives the text of each datetime whose time zone has a name, with that name.
+    """
     try:
-        return _TreeWriter(secrets).write(value, ())
+        return _TreeWriter(secrets, zones).write(value, ())
     except _Tangled:
-        return _LinkedWriter(secrets).write_all(value)
+        return _LinkedWriter(secrets, zones).write_all(value)
 
 
 def plain_to_json(plain: Any, secrets: bool = False) -> Any:
@@ -58,8 +61,9 @@ class _Tangled(Exception):
 class _Writer:
     """Converts one value to JSON data.  Subclasses implement `_container` to handle shared and deep containers."""
 
-    def __init__(self, secrets: bool) -> None:
+    def __init__(self, secrets: bool, zones: dict[str, str] | None) -> None:
         self._shows_secrets = secrets
+        self._zones = zones
 
     def write(self, value: Any, path: _Path) -> Any:
         """Return the JSON data for `value`.  `path` is the value's location in the output."""
@@ -71,6 +75,10 @@ class _Writer:
         if kind is float:
             return value if math.isfinite(value) else json.dumps(value)
         if kind is Scalar:
+            if value.tag == "~datetime" and type(value.plain) is not str and self._zones is not None:
+                text, _, zone, _ = value.plain
+                if zone:
+                    self._zones[text] = zone
             return _SCALAR_FORMS[value.tag](value.plain)
         if kind is bytes:
             return {"base64": base64.b64encode(value).decode()}
@@ -104,15 +112,15 @@ class _Writer:
         return pairs
 
     def _key_text(self, key: Any) -> str:
-        form = to_json(key, self._shows_secrets)
+        form = to_json(key, self._shows_secrets, self._zones)
         return form if type(form) is str else json.dumps(form)
 
 
 class _TreeWriter(_Writer):
     """Repeats a shared container wherever it occurs.  Raises `_Tangled` if the output gets too large or too deep."""
 
-    def __init__(self, secrets: bool) -> None:
-        super().__init__(secrets)
+    def __init__(self, secrets: bool, zones: dict[str, str] | None) -> None:
+        super().__init__(secrets, zones)
         # Maps the id of each container that encloses the current value to its path in the output.  This detects cycles.
         self._ancestors: dict[int, _Path] = {}
         self._written: set[int] = set()
@@ -138,8 +146,8 @@ class _TreeWriter(_Writer):
 class _LinkedWriter(_Writer):
     """Writes each container once, and writes a reference to it wherever else it occurs."""
 
-    def __init__(self, secrets: bool) -> None:
-        super().__init__(secrets)
+    def __init__(self, secrets: bool, zones: dict[str, str] | None) -> None:
+        super().__init__(secrets, zones)
         self._places: dict[int, _Path] = {}  # The path at which each container is written, by id.
         self._deep: list[Any] = []
 

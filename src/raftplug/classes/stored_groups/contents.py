@@ -67,9 +67,9 @@ class StoredObject(NamedTuple):
                         private.items = [item for item in private.items if item[0] != name]
         return self
 
-    def state(self, secrets: bool) -> Any:
-        """Return the attributes as JSON data.  Secret values are masked unless `secrets` is true."""
-        return to_json(self.body.subject, secrets)
+    def state(self, secrets: bool, zones: dict[str, str] | None = None) -> Any:
+        """Return the attributes as JSON data.  See `to_json` for the arguments."""
+        return to_json(self.body.subject, secrets, zones)
 
     def timers(self, secrets: bool, clock_offset_us: int | None = None) -> list[dict[str, Any]]:
         """Return the object's timers as JSON data.  Secret values are masked unless `secrets` is true.

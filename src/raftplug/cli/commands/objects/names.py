@@ -16,7 +16,7 @@ from raftplug.inspection.foreign import short
 @click.argument("name")
 @options.request_options()
 def owner(target: options.Target, timeout: float, as_json: bool, name: str) -> None:
-    """Print the key of the object that has claimed the unique name NAME.
+    """Print the key of the object that has the unique name NAME.
 
     The exit status is 1 if no object has it. With --json, the key is then null.
 
@@ -41,7 +41,7 @@ def owner(target: options.Target, timeout: float, as_json: bool, name: str) -> N
 @click.argument("name", metavar="KEY")  # The name `key` is taken by --key-file.
 @options.request_options()
 def names(target: options.Target, timeout: float, as_json: bool, name: str) -> None:
-    """List the unique names that the object KEY has claimed, one per line.
+    """List the unique names of the object KEY, one per line.
 
     \b
     Example:
