@@ -112,6 +112,7 @@ class MonthsEnd:
         self._has_runaway = self._is_keyed and choice((False, True))
         self._outbox_bytes = choice((_OUTBOX_BYTES, _OUTBOX_BYTES, 1 << 20))
         self._is_on = True
+        self._is_freeing = False
         self._working: Future | None = None
         self._batch: deque[list[Any]] = deque()
         self._received: dict[tuple[str, str, int], str] = {}  # Each message's id, by its content.
@@ -237,6 +238,8 @@ class MonthsEnd:
             self._stage.raise_soon(Violation(text))
 
     def _watch_followers(self) -> None:
+        if self._is_freeing:
+            return  # Each of those calls runs its object's postponed timers, and no leader can pace that.
         self._stage.after(_SAMPLE_MS * MS, self._watch_followers)
         applied = {host.id: host.driver().applied for host in self._operator.replicas}
         indexes = self._leader_indexes
@@ -279,6 +282,7 @@ class MonthsEnd:
     def _has_progressed(self, received: int) -> bool:
         """Return whether more messages have arrived.  Meanwhile, free the quota as an operator would."""
         if self._growth:
+            self._is_freeing = True
             for name in self._names if self._is_keyed else self._names[:1]:
                 self._succeeds(self._call(name, "forget"))
         return self._stage.wait(2_000, self._has_all_messages) or len(self._received) > received
