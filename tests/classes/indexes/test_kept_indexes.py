@@ -175,3 +175,35 @@ def test_build_waits_for_the_sweep_and_so_migrates_no_object_twice(accounts, mon
         machine.tick(accounts.at)
         settle(accounts)
     assert (len(migrated), found(accounts, "value", count=True)) == (len(KEYS), len(KEYS))
+
+
+def test_kept_index_does_not_answer_for_a_class_that_skips_a_version(accounts):
+    deploy(accounts, Skipping)
+    settle(accounts)
+    with pytest.raises(IndexNotReady, match="waits for a migration"):
+        found(accounts, "plan")
+
+
+def test_index_is_built_again_if_an_edit_during_the_sweep_may_migrate_its_values_differently(accounts):
+    class Fixed(Cents):
+        def migrate(self, old_version):
+            self.value *= 1_000
+
+    deploy(accounts, Cents)
+    accounts.upgrade()
+    settle(accounts)
+    deploy(accounts, Fixed)
+    assert found(accounts, "plan", equals="pro") == KEYS[118:]
+    settle(accounts)
+    assert found(accounts, "value", equals=119_000) == ["k119"]
+
+
+def test_build_rests_when_the_sweeps_last_object_has_been_deleted(accounts):
+    deploy(accounts, Cents)
+    accounts.upgrade()
+    accounts.at._allowance, accounts.at.time_us = 3, accounts.machine.due()
+    accounts.machine.tick(accounts.at)
+    accounts.apply({calls.DELETE: "k002"})
+    for _ in range(10):
+        accounts.machine.indexer.step()
+    assert (accounts.machine.indexer.has_work(), accounts.machine.indexer.is_building()) == (False, True)

@@ -143,3 +143,22 @@ def test_claim_waits_for_protocol_10_and_no_name_has_an_owner_before():
         with pytest.raises(Unavailable, match=r"unique names work once every member runs raftplug 0\.11"):
             accounts["a"].take("x")
         assert accounts.owner("x") is None
+
+
+def test_name_is_free_while_other_names_stay_and_replicas_compare_it(tmp_path):
+    digests = set()
+    for name in "yz":
+        accounts = Driven(Account, tmp_path / name)
+        for call in ("take", "x"), ("take", name), ("drop", "x"):
+            accounts.call("a", *call)
+        assert (accounts.machine.query({calls.OWNER: "x"}), accounts.machine.query({calls.NAMES: "a"})) == (
+            None,
+            [name],
+        )
+        digests.add(accounts.machine.digest())
+    assert len(digests) == 2
+
+
+def test_deletion_in_a_transaction_frees_a_name_only_if_the_object_still_has_it(accounts):
+    accounts.atomically(Call("a", Account.drop, "x"), Call("b", Account.take, "x"), Call.delete("a"))
+    assert accounts.owner("x") == "b"

@@ -144,3 +144,31 @@ def test_command_discards_a_lane_of_a_single_instance():
         done = invoke("objects", "messages", "--discard-lane", "ledger", "--yes", "--json", "--url", three.url)
         assert json.loads(done.stdout) == {"discarded": 3}
         assert raftplug.outbox(account).discard_lane(None, "other") == 2
+
+
+def test_failed_head_gives_up_the_later_messages_even_if_it_is_acknowledged_after_all(accounts, outbox):
+    accounts["a"].send(3)
+    (lane,) = take(outbox)
+    first, second, _ = lane
+    outbox.fail(first, "down")
+    assert not outbox.fail(second, "down")
+    outbox.ack(first)
+    assert bodies(take(outbox)) == [[1]]  # A batch of three has failed, so the next one is smaller.
+
+
+def test_failure_waits_for_its_own_message_while_earlier_ones_are_acknowledged_singly(accounts, outbox):
+    accounts["a"].send(3)
+    (lane,) = take(outbox)
+    outbox.fail(lane[2], "down")
+    outbox.ack(lane[0])
+    testing.advance(accounts, 5)
+    assert take(outbox) == []
+    outbox.ack(lane[1])
+    testing.advance(accounts, 2)
+    assert bodies(take(outbox)) == [[2]]
+
+
+def test_batch_is_limited_in_bytes(accounts, outbox, monkeypatch):
+    monkeypatch.setattr("raftplug.classes.ledger.backlog.BATCH_BYTES", 700)
+    accounts["a"].send(5)
+    assert bodies(take(outbox)) == [[0, 1]]
