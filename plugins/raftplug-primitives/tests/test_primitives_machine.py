@@ -11,6 +11,7 @@ from raftplug_primitives.machine.fields import lease_ticket
 from raftplug_primitives.machine.machine import Primitives
 
 from raftplug import ApplyContext, Wait
+from raftplug.errors import QuotaExceeded
 from raftplug.testing.kits import Check, machine
 
 SECOND = 1_000_000
@@ -243,3 +244,27 @@ def test_invalid_transition_is_rejected_and_changes_nothing() -> None:
         with pytest.raises(ValueError, match=r"wanted|missing|unknown|must be|cannot be|already"):
             log.machine.apply_at(transition, log.at)
     assert (log.machine.create_snapshot(1, 1), log.machine.digest()) == before
+
+
+def fill(log: Log) -> int:
+    """Add short items to a queue until the quota refuses one, and return their number."""
+    count = 0
+    with suppress(QuotaExceeded):
+        while True:
+            log.apply("put", name="q", values=[count], priority=0)
+            count += 1
+    return count
+
+
+def test_each_item_counts_128_bytes_more_from_version_5_on_and_locks_are_still_granted() -> None:
+    counts = {}
+    for version in (4, 5):
+        log = Log()
+        log.at.version, log.at.max_state_bytes = version, 20_000
+        counts[version] = fill(log)
+    assert 20_000 / (128 + 20) < counts[5] <= 20_000 / 128 + 1 and counts[4] > 5 * counts[5]
+    assert log.token(log.acquire())
+    restored = Log()
+    restored.machine.set_snapshot(log.machine.create_snapshot(1, 1))
+    restored.at.version, restored.at.max_state_bytes = 5, 20_000
+    assert fill(restored) == 0 and restored.machine.size() == log.machine.size()
