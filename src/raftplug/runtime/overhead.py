@@ -29,3 +29,5 @@ class _Total:
 
 
 total = _Total()
+collects_itself = False
+"""Whether this process schedules its own full garbage collections, as `raftplug node` does."""

@@ -157,7 +157,6 @@ class Collector:
 
     def _collect_old(self, before: Heap, footprint: Footprint | None) -> None:
         began = time.monotonic()
-        gc.unfreeze()  # classes/tracking/collector.py may have frozen the survivors of the last full collection.
         garbage = gc.collect()
         self._collected_at = time.monotonic()
         memory.release_free_pages()  # Otherwise the garbage would count as needed, and the limit would creep up.

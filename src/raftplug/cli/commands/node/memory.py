@@ -9,6 +9,8 @@ import os
 import sys
 from typing import Final, NamedTuple
 
+from raftplug.runtime import overhead
+
 _M_ARENA_MAX: Final = -8  # From glibc's malloc.h.
 _NEVER: Final = 2**31 - 1
 
@@ -34,6 +36,7 @@ def tune() -> None:
     """Make garbage collections rare, and limit glibc to one heap.  Call this before starting any thread."""
     # A full collection pauses all threads (0.2 s with a million keys), so only `collector.Collector` starts one.
     gc.set_threshold(50_000, 2, _NEVER)
+    overhead.collects_itself = True
     atexit.unregister(gc.freeze)  # Let a state machine's objects be finalized at exit.
     # By default glibc gives each thread its own heap.  If one thread loads the state and another overwrites it, the
     # state would take up memory in both heaps.
