@@ -15,6 +15,7 @@ from raftplug.base.ids import Id
 from raftplug.base.settings import DEFAULT_ELECTION_TIMEOUT_MS
 from raftplug.base.version import VERSION
 from raftplug.transport.cluster import Cluster, problems_of
+from raftplug.wire import shared_seed
 from raftplug.wire.cluster_key import Key
 from raftplug.wire.directory_record import NodeRecord, farewell, sign_record
 from raftplug.wire.frames import Sender
@@ -55,6 +56,7 @@ class Announcements:
         election_timeout_ms: published so that clients know how long a response may take.
 
     Attributes:
+        hash_seed: published so that a new node can adopt it; None if it is random.
         has_news: whether the last record is out of date.
         announced_at: when the last record was made, µs; far in the past if the next one is due immediately.
     """
@@ -80,6 +82,7 @@ class Announcements:
         self._keys = keys
         self._wall_ms = wall_ms
         self._election_timeout_ms = election_timeout_ms
+        self.hash_seed: int | None = None
         self.announced_at = _LONG_AGO
         # When this process made its latest records, so that `is_listed` can recognize them in the directory.
         self._recent: deque[_RecordTime] = deque(maxlen=32)
@@ -135,6 +138,9 @@ class Announcements:
                 record["revoked"] = sorted(revoked)
         if self._election_timeout_ms > DEFAULT_ELECTION_TIMEOUT_MS:
             record["election_timeout_ms"] = self._election_timeout_ms
+        if self.hash_seed is not None:
+            key = self._keys[0] if self._keys else None
+            record[shared_seed.FIELD] = shared_seed.masked(self.hash_seed, self._sender.nonce, key)
         if own.cluster_names:
             record["name"] = list(own.cluster_names)
         if (address := self._cluster.own_address()) is not None:

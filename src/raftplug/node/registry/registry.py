@@ -44,6 +44,7 @@ class Declared:
         renamed: maps old state machine or cluster names to new ones.
         may_bootstrap: whether the node may create groups.
         services: returns the URLs that the node serves.
+        hash_seed: the process's hash seed, unless it is random.
     """
 
     cluster: str = ""
@@ -51,6 +52,7 @@ class Declared:
     renamed: Mapping[str, str] = field(default_factory=dict)
     may_bootstrap: bool = False
     services: Callable[[], list[str]] = list
+    hash_seed: int | None = None
 
 
 class Registry:

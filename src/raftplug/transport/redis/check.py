@@ -40,6 +40,7 @@ _PINGS: Final = 5
 # Matches errors about a key that is missing or on another server.  Such an error shows that the command is permitted.
 _ABOUT_THE_KEY: Final = re.compile(r"^(NOGROUP|MOVED|ASK) |no such key|key to exist")
 _BLOCK_MS: Final = 100
+_RUN_ID: Final = re.compile(rb"^run_id:(\w+)", re.MULTILINE)
 _BEFORE_6_2: Final = re.compile(r"redis ([1-5]|6\.[01])\.")
 _MAX_REPORTED_SERVERS: Final = 3
 _SLOW_FAILOVER: Final = "a failover takes an election timeout"
@@ -192,6 +193,7 @@ class _Examination:
             "reachable": True,
             "latency_ms": round(latency_s * 1000, 3),
             "server": server or None,
+            "run_id": found[1] if isinstance(info, bytes) and (found := _RUN_ID.search(info)) else None,
             "maxmemory_policy": self._maxmemory_policy(),
             "problems": problems,
         }
