@@ -57,6 +57,12 @@ def throw(error: InvalidArgument) -> None:
     raise error from None
 
 
+def quota_of(settings: Settings, *, is_instance: bool) -> int:
+    """Return the quota of a group's state.  `is_instance`: whether it is a single instance of a `Replicated` class."""
+    is_reduced = is_instance and isinstance(settings.max_state_bytes, Default)
+    return settings.max_state_bytes // 4 if is_reduced else int(settings.max_state_bytes)
+
+
 def short_budget_us(settings: Settings) -> int:
     """Return how long reads, or one step of a snapshot, may run in one event loop iteration.
 
@@ -154,10 +160,11 @@ class Settings:
     """Size of the pieces in which snapshots are stored and transferred.  Must be at most 1 MiB."""
     snapshot_window_bytes: int = size(1 << 20, least=1)
     """How much snapshot data a follower requests in advance, and buffers in memory, while it downloads a snapshot."""
-    max_state_bytes: int = size(2 << 30, least=1)
+    max_state_bytes: int = size(Default(2 << 30), least=1)
     """Quota for the size of a group's state, enforced by state machines that support quotas.  Transitions that would
     grow the state beyond it fail with `QuotaExceeded`.  The leader writes its value to the Raft log, and that value
-    applies to all later entries on every replica."""
+    applies to all later entries on every replica.  Unless it is set, a single instance of a `Replicated` class gets a
+    quarter of the default, because small records take up to 12 times their size in memory."""
     history_bytes: int = size(64 << 20, least=1)
     """How much history a state machine retains, such as old revisions of keys.  For a `Replicated` class, this is the
     size limit of its outbox.  The leader writes its value to the Raft log, and that value applies to all later entries
