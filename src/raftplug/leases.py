@@ -192,7 +192,7 @@ class Leases:
 
         The leases are ordered by expiry time, then by the order in which they were granted.  One call removes at most
         1,000 leases and keys in total, and fewer if the last tick was slow.  But it always removes a lease together
-        with all of its keys.  If expired leases remain, the next tick follows immediately.
+        with all of its keys.  If expired leases remain, another tick follows, after the waiting calls.
         """
         expired: list[tuple[Key, list[Key]]] = []
         left = max(at._allowance or _MAX_EXPIRED_PER_TICK, _MIN_EXPIRED_PER_TICK)

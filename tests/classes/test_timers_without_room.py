@@ -5,6 +5,8 @@ from zlib import crc32
 
 import pytest
 
+import raftplug
+from raftplug import logged
 from raftplug.classes import calls
 from raftplug.classes.stored_groups.contents import _timer
 from raftplug.errors import QuotaExceeded
@@ -234,6 +236,22 @@ def test_write_that_frees_space_goes_ahead_and_the_next_write_follows_the_timer(
     blocked.call("a", "charge")
     assert blocked.machine.state_sizes()["state"] == size
     assert blocked.machine.ledger.late.count == 0
+
+
+def test_write_that_only_gives_up_a_name_goes_ahead_of_a_postponed_timer(tmp_path):
+    class Named(Account):
+        @raftplug.replicated
+        def name(self, is_wanted):
+            return logged.claim("ann") if is_wanted else logged.unclaim("ann")
+
+    group = Driven(Named, tmp_path)
+    group.at.history_bytes, group.at.max_state_bytes = OUTBOX, QUOTA
+    group.call("a", "name", True)
+    group.call("a", "plan", 1, "_grow", 2 * TOO_MUCH)
+    run(group, 2)
+    assert group.call("a", "name", False)
+    with pytest.raises(QuotaExceeded, match="only a call that frees space"):
+        group.call("a", "name", False)
 
 
 def test_postponed_timer_is_tried_again_every_ten_seconds(blocked):

@@ -14,23 +14,26 @@ from raftplug.errors import QuotaExceeded
 
 if TYPE_CHECKING:
     from raftplug.classes.evolving import EvolvingState
+    from raftplug.classes.ledger.claims import Claims
 
 _REFUSAL: Final = "a due timer of this object lacks room, and only a call that frees space may go ahead of it"
 
 
 class FreeingCall:
-    """Runs one call of the loaded object, and has it rolled back unless it shrinks or deletes the object.
+    """Runs one call of the loaded object, and has it rolled back unless it frees space.
 
     Entering it as a context manager returns the function to run in place of `execute`.
 
     Args:
         state: the object's state.
+        claims: the group's unique names, which count against the quota too.
         execute: calls the method, within an atomic call.
         advice: how to free space, for the error message.
     """
 
-    def __init__(self, state: EvolvingState, execute: Callable[..., Any], advice: str) -> None:
+    def __init__(self, state: EvolvingState, claims: Claims, execute: Callable[..., Any], advice: str) -> None:
         self._state = state
+        self._claims = claims
         self._execute = execute
         self._refusal = f"{_REFUSAL}: {advice}"
         self._usual_admit = state.admit
@@ -44,8 +47,10 @@ class FreeingCall:
         self._state.admit = self._usual_admit
 
     def _run(self, *call: Any) -> Any:
+        claimed_before = self._claims.size
         result = self._execute(*call)
-        if not (self._state.log or self._state.is_deleted):  # `_admit` is called only if something has changed.
+        # `_admit` is called only if the object has changed.
+        if not (self._state.log or self._state.is_deleted or self._claims.size < claimed_before):
             raise QuotaExceeded(self._refusal)
         return result
 

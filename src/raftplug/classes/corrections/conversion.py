@@ -113,6 +113,7 @@ class Converter:
         self, types: Types, uses_annotations: bool, as_is: bool, zones: Mapping[str, Any] | None = None
     ) -> None:
         self._zones = zones
+        self._is_correction = zones is None  # An import has zones, even if none of its values needs one.
         self._types = types
         self._uses_annotations = uses_annotations
         self._as_is = as_is
@@ -248,14 +249,14 @@ class Converter:
         if len(values) == 1:
             return next(iter(values.values()))
         # A new object's initial value says nothing about which of the allowed types an imported one has had.
-        if class_of(place.stored) in values and self._zones is None:
+        if class_of(place.stored) in values and self._is_correction:
             return values[class_of(place.stored)]
         if int in values and type(given) is int:
             return values[int]
         # Do not infer a user's class from the neighbors.  A list of deposits may well receive a withdrawal, which has
         # the same fields.
         like_neighbors = [kind for kind in values if place.examples_of(kind) and not self._types.name_of(kind)]
-        if len(like_neighbors) == 1 and self._zones is None:
+        if len(like_neighbors) == 1 and self._is_correction:
             return values[like_neighbors[0]]
         names = " and ".join(kind.__name__ for kind in values)
         advice = 'name its type, as in {"~decimal": "1.50"} or {"~str": "1.50"}'

@@ -129,7 +129,8 @@ class LateObjects:
         elif lacks_quota:
             retry_us = now if has_due else now + _QUOTA_RETRY_US
         if has_due:
-            late = Late(retry_us, lacks_outbox, late.runs + ran, late.since_us if late.runs else now, late[-1])
+            since_us = late.since_us if late.runs else now
+            late = Late(retry_us, lacks_outbox, late.runs + ran, since_us, late.refuses_until_us)
         else:
             late = Late(retry_us)
         self.set(key, late if has_due or retry_us is not None else None)

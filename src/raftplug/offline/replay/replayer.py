@@ -14,6 +14,7 @@ from raftplug.machine.fingerprint import STABLE, Code, identity_of
 from raftplug.offline.rehearsal.replica import LocalReplica, explained, write_snapshot
 from raftplug.offline.replay.seal_check import NotReproduced, SealCheck
 from raftplug.offline.replay.span import Span
+from raftplug.replica.apply.headroom import with_more_stack
 from raftplug.replica.apply.replay import entries_named
 from raftplug.replica.apply.results import is_exhausted
 from raftplug.storage import snapshot_format
@@ -47,6 +48,8 @@ class Replayer:
         self._start = start
         self._entries = span.entries(start.snapshot)
         self._skipped = span.skipped()
+        self._applier.aborts.learn(span.aborts)
+        self._applier.aborts.may_add = False
         self._applier.checksums.has_orders = self.code.id != STABLE
         self._applier.schemas.code = self.code.id
         self._follows_migrations = self._applier.abilities.tracks and self.code.id != STABLE
@@ -89,7 +92,8 @@ class Replayer:
         last = entries[-1]
         self._prepare(first, last.index)
         with self._blaming(check.author(first), "the state machine stopped"):
-            applier.apply(first, [(each.kind, each.term, each.payload) for each in entries], NEVER, False, False)
+            plain = [(each.kind, each.term, each.payload) for each in entries]
+            with_more_stack(lambda: applier.apply(first, plain, NEVER, False, False))
         if applier.is_sealed:
             check.trail.append(applier.checksums.values, applier.checksums.orders, applier.changed, applier.digest)
             check.trail.digests.update(applier.digests)

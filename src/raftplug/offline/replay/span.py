@@ -19,6 +19,7 @@ from raftplug.base.constants import CONFIGURATION, NOOP, SEAL, SESSION_TRANSITIO
 from raftplug.base.protocol import FENCES
 from raftplug.client.backup import Backup, Progress
 from raftplug.errors import InvalidArgument, MalformedMessage
+from raftplug.machine.aborts import Abort, aborts_in
 from raftplug.offline.points import Point, microseconds, shown_time
 from raftplug.replica.agreement.entries import Act, Seal
 from raftplug.replica.skips import SKIP, cause_in, decision_in
@@ -62,6 +63,7 @@ class Span:
         self.cluster = cluster
         self._seals_path = seals_path
         self._verdicts: dict[int, tuple[bytes, str]] = {}
+        self.aborts: list[Abort] = []
         self._changed = 0  # The last entry up to the target that needs a seal.
         self._sealed = 0
 
@@ -179,6 +181,8 @@ class Span:
             verdict, index = decision
             if index < entry.index:
                 self._verdicts.setdefault(index, (verdict, cause_in(entry.payload)))  # Only the first decision counts.
+        elif entry.kind == NOOP:
+            self.aborts += aborts_in(entry.payload)
         elif entry.kind == SEAL:
             try:
                 seal = Seal.decode(entry.payload)

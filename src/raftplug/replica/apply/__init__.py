@@ -14,5 +14,6 @@ results.py            converts a return value or an exception to a result; check
 trail.py              keeps the checksums since the last seal (logged checksums) that this replica matched
 replay.py             compares the checksums with the outcome record after a restart
 job.py                runs one state machine job at a time; pace.py decides whether jobs need a dedicated thread
+headroom.py           gives the replay of a sealed entry more stack
 transition_states.py  collects transition states (queued, committed, abandoned) for the state machine and the hooks
 """

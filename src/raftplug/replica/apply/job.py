@@ -15,6 +15,7 @@ from raftplug.base.ids import Name
 from raftplug.base.statuses import Status
 from raftplug.core import _cy as cython
 from raftplug.errors import MachineFailed, Unavailable
+from raftplug.replica.apply.headroom import Headroom
 from raftplug.runtime.threads import Executor
 
 if not cython.compiled:
@@ -44,6 +45,7 @@ class MachineJob:
 
     Attributes:
         pace: measures the jobs.
+        headroom: says which entries get more stack.
         since: when the current job began, in µs; None if no job is running.
         thread: the id of the thread that executes the current job; None until that thread has begun.
         is_overdue: whether the job's current read or entry is taking too long.  Set by the node's `Hangs`.
@@ -58,6 +60,7 @@ class MachineJob:
     entries_us: int = cython.declare(cython.longlong, visibility="public")
     wanted: Callable[[], None] | None = cython.declare(object, visibility="public")
     pace: Pace = cython.declare(Pace, visibility="readonly")
+    headroom: Headroom = cython.declare(object, visibility="readonly")
     stop: Callable[[BaseException], None] = cython.declare(object, visibility="readonly")
     _group: Name
     _raft: Raft
@@ -96,6 +99,7 @@ class MachineJob:
         self._results = context.results
         self._applier = applier
         self.pace = applier.pace
+        self.headroom = Headroom(self.pace)
         self._executor = self._loop_executor = context.environment.executor
         self._own_thread = context.environment.own_thread
         self._states = states

@@ -16,6 +16,7 @@ from raftplug.base.constants import FAILED, OK, SESSION_TRANSITION, UNDER_WAY, U
 from raftplug.core import _cy as cython
 from raftplug.errors import MalformedMessage, TransitionFailed
 from raftplug.inspection.foreign import message_of, type_name
+from raftplug.machine.aborts import skip_text
 from raftplug.machine.apply_context import ApplyContext
 from raftplug.machine.state_machine import Abilities
 
@@ -247,9 +248,7 @@ class TransitionApplier:
             if known is not None:
                 return self._sessions.reply(session, known)
             request = (session, sequence)
-        text = f"entry {index} was not executed: an operator had it skipped"
-        if cause:
-            text = f"the call in entry {index} had no effect: it raised {cause}, so the group has skipped it"
+        text = skip_text(index, cause) if cause else f"entry {index} was not executed: an operator had it skipped"
         return self._outcome_of_failure(request, TransitionFailed("EntrySkipped", text))
 
     def _apply_one(self, transition: Any, client: int = 0) -> Any:

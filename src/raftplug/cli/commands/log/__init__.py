@@ -217,6 +217,7 @@ def _shown(kind: int, payload: bytes) -> tuple[str, Any]:
     from raftplug.core import decode_open, decode_transition
     from raftplug.core.session_removal import Removal
     from raftplug.core.trimmed import Trim
+    from raftplug.machine.aborts import aborts_in
     from raftplug.machine.apply_context import Tick, shape_in
     from raftplug.replica.agreement.entries import Seal
     from raftplug.replica.skips import decision_in
@@ -249,6 +250,8 @@ def _shown(kind: int, payload: bytes) -> tuple[str, Any]:
             }
         if kind == constants.NOOP and (decision := decision_in(payload)) is not None:
             return decision[0].decode(), decision[1]
+        if kind == constants.NOOP and (aborts := aborts_in(payload)):
+            return "abort", [abort._asdict() for abort in aborts]
         if kind == constants.TRANSITION:
             return _shown_transition(codec.decode(payload))
         if kind == constants.CONFIGURATION:

@@ -34,7 +34,9 @@ FAILING_UPGRADE: Final = "edition-failing-v2"
 POISON: Final = "poison"
 """The kind of write at which every replica stops."""
 DEEP: Final = "deep"
-"""The kind of write that changes the state, and then exhausts the stack unless the host has enough of it."""
+"""The kind of write that changes the state, and then exhausts the stack or the memory unless the host has enough."""
+DEEP_TIMER: Final = "deep timer"
+"""The kind of write that sets two timers for the same time, of which the first is DEEP.  Only a class has timers."""
 Rows = list[list[Any]]
 """For each write: its token, its outcome as text, and the chain."""
 
@@ -111,7 +113,7 @@ def _execute(rows: Rows, behavior: int, token: int, call: str, shows: str) -> An
     _, chain = _head(rows)
     rows.append([token, str(outcome), crc32(f"{token} {outcome}".encode(), chain)])
     if call == DEEP and not (host.has_large_stack and token % 2):
-        raise RecursionError(DEEP)
+        raise RecursionError(DEEP) if token % 4 < 2 else MemoryError(DEEP)
     shown_outcome = None if shows == "nothing" else outcome
     shown_head = _head(rows) if shows == "head" else None
     return [shown_outcome, shown_head]
@@ -127,6 +129,9 @@ _METHODS: Final = """
             logged.emit(token)
         if call == "timer":
             logged.call_later(0.2, self._ring, token)
+        if call == editions.DEEP_TIMER:
+            logged.call_later(0.01, self._ring_deep, token)
+            logged.call_later(0.01, self._draw, token)
         if call == "use":
             self.use(token)
         return editions._execute(self.rows, {behavior}, token, call, shows)
@@ -142,6 +147,13 @@ _METHODS: Final = """
 
     def _ring(self, token):
         editions._execute(self.rows, {behavior}, -token, "amount", "nothing")
+
+    def _ring_deep(self, token):
+        logged.uuid4()
+        editions._execute(self.rows, {behavior}, -token, editions.DEEP, "nothing")
+
+    def _draw(self, token):
+        self.rows.append([f"{{token}} {{logged.uuid4()}}", "", editions._head(self.rows)[1]])
 
     def head(self, least):
         return editions._head(self.rows) if len(self.rows) >= least else None
