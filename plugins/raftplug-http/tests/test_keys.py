@@ -60,6 +60,19 @@ def test_keys_route_builds_only_the_rows_within_its_limit(cluster, monkeypatch):
     assert built == [each["key"] for each in listing["keys"]] == ["limited/000", "limited/001", "limited/002"]
 
 
+@pytest.mark.parametrize("decode", ["no", "yes"])
+def test_keys_route_omits_the_values_that_have_not_changed_after_a_revision(cluster: Served, decode: str) -> None:
+    url = cluster.urls["n1"]
+    ask(f"{url}/key", {"after/1": "old", "after/2": "old"})
+    known = ask(f"{url}/keys?limit=0")[1]["revision"]
+    ask(f"{url}/key", {"after/2": "new"})
+    assert ask(f"{url}/keys?prefix=after/&after={known}&decode={decode}")[1]["keys"] == [
+        {"key": "after/1", "revision": known},
+        {"key": "after/2", "value": "new", "revision": known + 1},
+    ]
+    assert ask(f"{url}/keys?after=x")[0] == 400
+
+
 def test_keys_route_filters_by_prefix_honors_limit_and_escapes_binary_data(cluster: Served) -> None:
     url = cluster.urls["n1"]
     ask(f"{url}/key", {"l/1": "one", "l/2": "two", "m": "three"})

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 import time
 import urllib.request
 from collections.abc import Iterator
@@ -12,22 +11,28 @@ from typing import Any
 import pytest
 import redis
 from etcd_oracle import free_ports
+from lossy_proxy import LossyProxy
 from raftplug_kv import KV, DistributedDict
 from raftplug_kv.client import delete
 from served import Served, ask, served, wait_until_ready
 
 from raftplug import Client, Gauge, Node, StateMachine
+from raftplug.kit.listener import reload_all
 from raftplug.testing import NodeProcesses
 from raftplug.transport.embedded_server import EmbeddedServer
-from support.extras import import_large
+from support import browsers
+from support.browsers import PATIENCE_MS, expect, opened, see, window
+from support.waiting import wait_until
 
-PATIENCE_MS = 60_000
-CHROMIUM = shutil.which("chromium")
-pytestmark = [
-    pytest.mark.process,
-    pytest.mark.slow,
-    pytest.mark.skipif(CHROMIUM is None, reason="chromium is not installed"),
-]
+pytestmark = [pytest.mark.process, pytest.mark.slow]
+browser = browsers.browser
+
+# Headless Chromium never hides a page.
+SET_HIDDEN = """(value) => {
+  Object.defineProperty(document, "hidden", { value, configurable: true });
+  document.dispatchEvent(new Event("visibilitychange"));
+  return document.title;
+}"""
 
 CONTRAST = """() => {
   const luminance = (color) => {
@@ -53,35 +58,16 @@ class Sum(StateMachine):
         self.value += transition
 
 
-def expect(locator):
-    return import_large("playwright.sync_api").expect(locator)
-
-
-@pytest.fixture(scope="module")
-def browser() -> Iterator[Any]:
-    with import_large("playwright.sync_api").sync_playwright() as driver:
-        found = driver.chromium.launch(executable_path=CHROMIUM)
-        yield found
-        found.close()
-
-
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Served]:
     with served(tmp_path_factory.mktemp("page"), 3) as found:
         yield found
 
 
-def opened(browser: Any, url: str) -> Any:
-    """Open the URL in a new page.  Any JavaScript error fails the test."""
-    page = browser.new_context().new_page()
-    page.set_default_timeout(PATIENCE_MS)
-    page.on("pageerror", lambda error: pytest.fail(str(error)))
-    page.goto(url)
-    return page
-
-
-def see(page: Any, selector: str, text: str) -> None:
-    expect(page.locator(selector)).to_contain_text(text, timeout=PATIENCE_MS)
+def store_many(url, hundreds):
+    """Store the keys k/000, k/001 and so on."""
+    for hundred in range(hundreds):
+        assert ask(f"{url}/key", {f"k/{hundred}{number:02}": "1" for number in range(100)})[0] == 200
 
 
 @pytest.mark.every_commit
@@ -183,15 +169,44 @@ def test_group_link_shows_the_health_of_another_group_but_not_its_data(tmp_path,
         assert ask(f"{url}/status?group=unopened")[0] == 429
         page.get_by_role("link", name="default").click()
         see(page, "#keys", "mine")
-        page.goto(f"{url}/?group=missing")
-        see(page, "#connection", "knows no group 'missing'")
         page.close()
+
+
+def test_page_of_an_unknown_group_says_so_in_its_headline(cluster, browser):
+    with opened(browser, f"{cluster.urls['n1']}/?group=nosuch") as page:
+        see(page, "#headline", "No such group")
+        assert page.title() == "No such group · raftplug"
+        see(page, "#quorum", "knows no group 'nosuch'")
+        assert page.locator("#nodes").is_hidden()
+
+
+def test_page_blames_a_revoked_token_and_not_its_node(tmp_path, browser):
+    file = tmp_path / "tokens"
+    file.write_text("secret-of-the-shop read")
+    with (
+        served(tmp_path / "data", more=f"?tokens={file}") as cluster,
+        opened(browser, cluster.urls["n1"], clock="running") as page,
+    ):
+        page.fill("#token", "secret-of-the-shop")
+        page.keyboard.press("Enter")
+        see(page, "#headline", "n1 leads")
+        file.write_text("the-next-secret-of-the-shop read")
+        assert reload_all() == []
+        see(page, "#refused", "Invalid token")
+        page.clock.run_for(10_000)
+        assert page.inner_text("#headline") == "This page needs a token"
+        assert "revoked" in page.inner_text("#quorum") and page.inner_text("#live") == "not live"
+        page.fill("#token", "the-next-secret-of-the-shop")
+        page.keyboard.press("Enter")
+        see(page, "#headline", "n1 leads")
+        see(page, "#live", "live, revision")
 
 
 def test_the_page_shows_node_0_as_the_leader(tmp_path, browser):
     with served(tmp_path, ids=[0]) as cluster:
         page = opened(browser, cluster.urls[0])
         see(page, "#headline", "0 leads")
+        assert "∞" not in page.inner_text("#plots")  # The first sample gives no rate yet.
         page.close()
 
 
@@ -221,6 +236,7 @@ def test_page_shows_the_problem_its_remedy_and_the_keys_while_quorum_is_lost(tmp
         see(page, "#quorum", "no quorum (n2: not heard, n3: not heard)")
         see(page, "#problems", "n2: down: no response")
         see(page, "#problems", "restart it with its existing data directory")
+        see(page, "#live", "not live")
         see(page, "#alarm", "group default is unavailable")
         see(page, "#groups .unavailable", "no quorum")
         see(page, "#hosts tbody tr:nth-child(2).silent", cluster.urls["n2"])
@@ -244,7 +260,7 @@ def test_page_reports_that_redis_has_reached_maxmemory(tmp_path: Path, browser: 
             page = opened(browser, cluster.urls["n1"])
             see(page, "#headline", "leads")
             admin.config_set("maxmemory", 1)
-            see(page, "#quorum", "redis_error")
+            see(page, "#quorum", "Redis reports errors")
             see(page, "#problems", "raise its maxmemory")
             assert "null" not in page.inner_text("body")
             admin.config_set("maxmemory", 0)
@@ -255,31 +271,109 @@ def test_page_reports_that_redis_has_reached_maxmemory(tmp_path: Path, browser: 
                 cluster.stop(id)
 
 
-@pytest.mark.parametrize("is_counting", [False, True], ids=["idle", "while it counts the keys"])
-def test_page_loads_the_remaining_keys_when_all_shown_keys_are_deleted(tmp_path, browser, is_counting):
-    with served(tmp_path) as cluster:
-        for hundred in range(3):
-            keys = {f"k/{hundred}{number:02}": "1" for number in range(100)}
-            assert ask(f"{cluster.urls['n1']}/key", keys)[0] < 300
-        page = opened(browser, cluster.urls["n1"])
+@pytest.mark.parametrize("is_loading", [False, True], ids=["idle", "while it loads the keys"])
+def test_page_loads_the_remaining_keys_when_all_shown_keys_are_deleted(tmp_path, browser, is_loading):
+    with served(tmp_path) as cluster, opened(browser, cluster.urls["n1"]) as page:
+        store_many(cluster.urls["n1"], 3)
         page.fill("#prefix", "k/")
         see(page, "#count", "300")
         see(page, "#live", "live, revision")
         held = []
-        if is_counting:
-            page.route("**/keys?*limit=0*", lambda route: held.append(route), times=1)
-            with page.expect_request("**/keys?*limit=0*"):
-                ask(f"{cluster.urls['n1']}/key", {"k/000": "2"})
+        if is_loading:
+            page.route("**/keys?*", lambda route: held.append((route, route.fetch())), times=1)
+            ask(f"{cluster.urls['n1']}/key", {"k/000": "2"})
+            wait_until(lambda: held, "a listing from before the deletion", lambda: page.wait_for_timeout(20))
         with Client(cluster._hub) as client:
             KV(client).txn([], success=[delete(b"k/000", b"k/250")])
-            see(page, "#live", f"live, revision {KV(client).revision()}")
-        assert len(held) == is_counting
-        for route in held:
-            route.continue_()
+        for route, response in held:
+            route.fulfill(response=response)
         see(page, "#keys tbody tr:first-child", "k/250")
-        expect(page.locator("#keys tbody tr")).to_have_count(50)
+        expect(page.locator("#keys td:nth-child(2)")).to_have_text(["1"] * 50, timeout=PATIENCE_MS)
         expect(page.locator("#count")).to_have_text("50")
-        page.close()
+
+
+def test_expanded_value_stays_open_when_another_key_is_deleted_or_it_changes(tmp_path, browser):
+    with served(tmp_path) as cluster:
+        url = cluster.urls["n1"]
+        store_many(url, 2)
+        ask(f"{url}/key", {"k/001": "x" * 500})
+        with opened(browser, url) as page:
+            see(page, "#live", "live, revision")
+            page.locator("summary").press("Enter")
+            ask(f"{url}/key/k/000", method="DELETE")
+            see(page, "#keys tbody tr:last-child", "k/100")
+            assert page.locator("pre").is_visible() and page.evaluate("document.activeElement.tagName") == "SUMMARY"
+            ask(f"{url}/key", {"k/001": "y" * 500})
+            see(page, "pre", "yyy")
+            assert page.locator("pre").is_visible()
+
+
+@pytest.mark.parametrize("count", [3, 6])
+def test_several_windows_of_one_node_all_show_a_new_key(tmp_path, browser, count):
+    with served(tmp_path) as cluster, browser.new_context() as profile:
+        url, pages = cluster.urls["n1"], []
+        store_many(url, 2)
+        for _ in range(count):
+            pages.append(window(profile, url))
+            see(pages[-1], "#count", "200")
+        ask(f"{url}/key", {"added": "1"})
+        for page in pages:
+            see(page, "#keys tbody tr:first-child", "added")
+            see(page, "#count", "201")
+
+
+def test_page_reconnects_after_a_proxy_has_swallowed_its_requests(tmp_path, browser):
+    with (
+        served(tmp_path) as cluster,
+        LossyProxy(cluster.urls["n1"]) as proxy,
+        opened(browser, proxy.url, clock="running") as page,
+    ):
+        see(page, "#headline", "n1 leads")
+        see(page, "#live", "live, revision")
+        proxy.is_lossy = True
+        page.clock.run_for(12_000)
+        see(page, "#headline", "This page is out of date")
+        wait_until(lambda: any(each.startswith(b"GET /status") for each in proxy.swallowed), "a lost request")
+        ask(f"{cluster.urls['n1']}/key", {"meanwhile": "1"})
+        proxy.is_lossy = False
+        page.clock.run_for(4000)
+        see(page, "#headline", "n1 leads")
+        see(page, "#keys", "meanwhile")
+        see(page, "#live", "live, revision")
+
+
+def test_keys_are_not_marked_as_live_while_their_requests_get_no_response(tmp_path, browser):
+    with served(tmp_path) as cluster, opened(browser, cluster.urls["n1"], clock="running") as page:
+        see(page, "#live", "live, revision")
+        page.evaluate("""() => {
+          const original = fetch;
+          window.mend = () => void (fetch = original);
+          fetch = (path, options) => {
+            if (!path.startsWith("/keys")) return original(path, options);
+            window.isLost = true;
+            return new Promise((_, reject) => options.signal.addEventListener("abort", reject));
+          };
+        }""")
+        ask(f"{cluster.urls['n1']}/key", {"added": "1"})
+        wait_until(lambda: page.evaluate("window.isLost"), "a lost request")
+        page.clock.run_for(4000)
+        see(page, "#headline", "n1 leads")
+        assert page.inner_text("#live") == "not live"
+        page.evaluate("mend()")
+        page.clock.run_for(4000)
+        see(page, "#keys", "added")
+        see(page, "#live", "live, revision")
+
+
+def test_hidden_page_raises_no_alarm_and_catches_up_when_it_is_shown(tmp_path, browser):
+    with served(tmp_path) as cluster, opened(browser, cluster.urls["n1"], clock="running") as page:
+        hide_if_current = f"document.title === 'n1 leads · raftplug' && ({SET_HIDDEN})(true)"
+        wait_until(lambda: page.evaluate(hide_if_current), "a current page")
+        page.clock.run_for(7000)
+        assert page.title() == "n1 leads · raftplug"
+        ask(f"{cluster.urls['n1']}/key", {"meanwhile": "1"})
+        assert page.evaluate(SET_HIDDEN, False) == "n1 leads · raftplug"
+        see(page, "#keys", "meanwhile")
 
 
 @pytest.fixture
@@ -317,6 +411,7 @@ def test_page_says_that_the_cluster_cannot_be_reached_while_redis_is_down(proces
     }""")
     processes.server.kill()
     see(page, "#headline", "The cluster cannot be reached")
+    see(page, "#quorum", "Redis cannot be reached")
     assert "leads" not in [each.strip() for each in page.evaluate("headlines")]
     processes.server.restart()
     see(page, "#quorum", "3 of 3 nodes up")

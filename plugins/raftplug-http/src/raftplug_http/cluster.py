@@ -52,6 +52,7 @@ class Cluster:
     - `problems`: each with `node`, `code`, `text` and `remedy`, plus `group` if it belongs to another group.
     - `groups`, `group_count`: the 100 least healthy groups, each with `available`, and the total number of groups.
     - `gauges`, `gauge_count`, `gauge_errors`: the first 200 gauges of this node's state machines.
+    - `revision`: the revision of this node's replica of the served key-value store; null if it is not known.
     - `at`: the Unix time of the sample, in milliseconds.
     - `is_served`: whether this is the group on which the service's other routes operate.
     - `is_unreachable`: whether no node has answered the poll, so that the sample has only this node's own view.
@@ -180,13 +181,13 @@ class Cluster:
                         raise Unavailable(found["nodes"][0]["problems"][-1].removeprefix(_OF_CLIENT))
                 except RaftplugError as error:
                     found = await asyncio.to_thread(self._alone, str(error))
-                gauges = await self._gauges()
+                measured = await self._measured()
                 if self._samples:  # Only the newest sample keeps its gauges and per-group details.
                     old = self._samples[-1][1]
                     old["gauges"] = []
                     old["groups"] = [{"name": each["name"], "leader": each["leader"]} for each in old["groups"]]
                 self._count += 1
-                self._samples.append((self._count, self._complete(found) | gauges))
+                self._samples.append((self._count, self._complete(found) | measured))
                 self._news.set()
                 self._news = asyncio.Event()
                 await asyncio.sleep(max(0.1, began + _INTERVAL_S - time.monotonic()))
@@ -196,8 +197,8 @@ class Cluster:
             if client is not None:
                 await asyncio.to_thread(client.close)
 
-    async def _gauges(self) -> Json:
-        """Return the gauge fields of a /status response: up to `_MAX_GAUGES` gauges of this node's state machines."""
+    async def _measured(self) -> Json:
+        """Return the /status fields that this node's state machines supply: their gauges, and the store's revision."""
         found = await self._readings.read(dict.fromkeys([self._group, *islice(self._node.leaders(), _MAX_GROUPS)]))
         gauges = ({"group": group, **gauge._asdict()} for group, each in found.items() for gauge in each.gauges)
         errors = {group: Problem("gauges_failed", each.error) for group, each in found.items() if each.error}
@@ -205,6 +206,7 @@ class Cluster:
             "gauges": list(islice(gauges, _MAX_GAUGES)),
             "gauge_count": sum(len(each.gauges) for each in found.values()),
             "gauge_errors": [{"group": group, "text": self._shown(group, error)} for group, error in errors.items()],
+            "revision": found[self._group].store.get("revision") if self._serves(self._group) else None,
         }
 
     def _serves(self, group: str) -> bool:

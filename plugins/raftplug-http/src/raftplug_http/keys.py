@@ -83,15 +83,20 @@ class Keys:
         return JSONResponse({key: _text(found["kvs"][0][1]) if found["kvs"] else ""})
 
     async def _list(self, request: Request) -> Response:
-        """List the first `limit` keys that begin with `prefix`, along with the total number of matching keys."""
+        """List the first `limit` keys that begin with `prefix`, along with the total number of matching keys.
+
+        A key that has not changed after the revision `after` is listed without its value.
+        """
+        after = _number(request.query_params.get("after", "0"), "after")
         limit = _number(request.query_params.get("limit", str(_LISTED)), "limit")
         pieces = self._ranges.pieces(
             {"op": "range", **_prefix(request), "limit": limit, "count_only": not limit},
             lambda found: {"revision": found["revision"], "count": found["count"], "keys": []},
             "keys",
-            lambda kv: {"key": _text(kv[0]), "value": _text(kv[1]), "revision": kv[3]},
+            lambda kv: {"key": _text(kv[0]), **({"value": _text(kv[1])} if kv[3] > after else {}), "revision": kv[3]},
             _level(request),
             decode=_wants_decoded(request),
+            after=after,
         )
         return Streamed(await started(pieces))
 

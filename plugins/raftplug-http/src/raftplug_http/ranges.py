@@ -23,6 +23,7 @@ class Ranges(Pages):
         consistency: Consistency,
         *,
         decode: bool = False,
+        after: int = 0,
     ) -> Pieces:
         """Read a range, and yield the response as chunks of one JSON object.
 
@@ -33,12 +34,15 @@ class Ranges(Pages):
             row: converts one key-value pair to an item of that list.
             consistency: the consistency level of the read.
             decode: whether to convert the values to the text that `raftplug kv range` prints.
+            after: values that have not changed after this revision are left empty, which saves decoding them.
         """
         pages = self.pages(request, consistency)
         start = head(await anext(pages))
         before, end = encoded({**start, field: []}).removesuffix(b"]}"), encoded(start)
         async for page in pages:
             if "kvs" in page:
+                if after:
+                    page["kvs"] = [kv if kv[3] > after else (kv[0], b"", *kv[2:]) for kv in page["kvs"]]
                 if decode:
                     page["kvs"] = await self.shown(page["kvs"])
                 yield before + encoded(list(map(row, page.pop("kvs"))))[1:-1]

@@ -1,4 +1,4 @@
-"""The status page at /: static files that fetch their data from /status, /keys and /watch."""
+"""The status page at /: static files that fetch their data from /status and /keys."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-// The cluster's status page. It gets the status of all nodes from /status, keys from /keys, and changes from /watch.
+// The cluster's status page. It gets the status of all nodes from the stream /status, and keys from /keys.
+//
+// A browser has only six connections to a server for all its windows, and a stream keeps one. So there is no second
+// stream for the keys: they are fetched again when the status shows a new revision.
 
 const $ = (selector) => document.querySelector(selector);
 const number = new Intl.NumberFormat("en-US").format;
@@ -6,9 +9,13 @@ const PAGE = 100; // How many keys are shown at first, and added by each "Show m
 const WINDOWS_S = [30, 120]; // The shortest and the longest time span that the plots show.
 const GROUPS = 10; // How many groups are shown at first.
 const HEADLINES = { no_quorum: "Waiting for quorum", no_leader: "Electing a leader" }; // By the obstacle's code.
-const SILENCE_MS = 4000; // The page is out of date after this long without a sample. A slow poll takes about 2 s.
+const CAUSES = {
+  redis_unreachable: "Redis cannot be reached",
+  redis_error: "Redis reports errors",
+  download_no_room: "no room for a snapshot",
+};
+const SILENCE_MS = 4000; // How long the page waits for a sample, or a request for data. A slow poll takes about 2 s.
 const REMEMBERED = 200; // More samples than the server repeats on a new connection.
-const REDRAW_MS = 200; // How long changes of keys are collected before they are shown.
 const LONG = 120; // Longer values are collapsed.
 const CHOSEN = new URLSearchParams(location.search).get("group"); // Null for the group that is served.
 const queryOf = (group) => (group ? `?${new URLSearchParams({ group })}` : "");
@@ -50,20 +57,41 @@ function fill(list, data, item) {
 
 // -- requests ---------------------------------------------------------------------------------------------------------
 
-async function ask(path, options = {}) {
+/** Call `take` with each piece of a response's text. An error for a refused request has its `status`. */
+async function receive(path, accept, signal, take) {
+  let timer;
+  const restartTimer = () => {
+    clearTimeout(timer);
+    timer = setTimeout(connect, SILENCE_MS); // A node that hangs, or a proxy that loses data, closes no connection.
+  };
   const token = sessionStorage.getItem("token");
-  const headers = { ...options.headers, ...(token && { Authorization: `Bearer ${token}` }) };
-  const answer = await fetch(path, { ...options, headers });
-  if (answer.status === 401) {
-    if (token !== sessionStorage.getItem("token")) return ask(path, options); // A new token was entered meanwhile.
-    write($("#refused"), token ? "Invalid token. Try again." : "");
-    $("#access").hidden = false;
-    await new Promise((resolve) => $("#access").addEventListener("submit", resolve, { once: true }));
-    return ask(path, options);
+  const headers = { Accept: accept, ...(token && { Authorization: `Bearer ${token}` }) };
+  try {
+    restartTimer();
+    const answer = await fetch(path, { headers, signal, cache: "no-store" });
+    if (answer.status === 401) askForToken(token);
+    if (!answer.ok) {
+      const { message } = await answer.json().catch(() => ({}));
+      throw Object.assign(new Error(message ?? `HTTP status ${answer.status}`), { status: answer.status });
+    }
+    const reader = answer.body.pipeThrough(new TextDecoderStream()).getReader();
+    for (;;) {
+      const { value, done } = await reader.read();
+      signal.throwIfAborted();
+      if (done) return;
+      restartTimer();
+      take(value);
+    }
+  } finally {
+    clearTimeout(timer);
   }
-  if (answer.ok) return answer;
-  const { message } = await answer.json().catch(() => ({ message: answer.statusText }));
-  throw Object.assign(new Error(message), { status: answer.status });
+}
+
+function askForToken(refused) {
+  stop();
+  showFailure("This page needs a token", refused ? "The token is wrong, or has been revoked." : "", "no access");
+  write($("#refused"), refused ? "Invalid token. Try again." : "");
+  $("#access").hidden = false;
 }
 
 $("#access").addEventListener("submit", (event) => {
@@ -71,23 +99,20 @@ $("#access").addEventListener("submit", (event) => {
   const bytes = new TextEncoder().encode($("#token").value.trim()); // fetch throws on characters beyond Latin-1.
   sessionStorage.setItem("token", String.fromCharCode(...bytes));
   $("#access").hidden = true;
+  start();
 });
 
 /** Call `take` with the data of each server-sent event, until the stream ends. */
-async function listen(path, signal, take) {
-  const answer = await ask(path, { headers: { Accept: "text/event-stream" }, signal });
-  const reader = answer.body.pipeThrough(new TextDecoderStream()).getReader();
-  for (let rest = ""; ; ) {
-    const { value, done } = await reader.read();
-    if (done) return;
-    const events = (rest + value).split("\n\n");
+function listen(path, signal, take) {
+  let rest = "";
+  return receive(path, "text/event-stream", signal, (text) => {
+    const events = (rest + text).split("\n\n");
     rest = events.pop();
     for (const event of events) {
-      if (event.startsWith("event: error")) return;
       const data = event.split("\n").find((line) => line.startsWith("data: "));
       if (data) take(JSON.parse(data.slice(6)));
     }
-  }
+  });
 }
 
 const pause = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
@@ -136,7 +161,7 @@ function showPlot(plot) {
     100 - (end - now.at) / 10 / seconds,
     plot.value(samples[place], now),
   ]);
-  const highest = Math.max(...points.map(([, value]) => value ?? 0));
+  const highest = Math.max(0, ...points.map(([, value]) => value ?? 0));
   const y = (value) => 40 - (highest ? (value / highest) * 39 : 0);
   let [curve, area, run] = ["", "", []];
   for (const [x, value] of [...points, [0, null]]) {
@@ -171,6 +196,11 @@ function headline({ is_unreachable: isUnreachable, obstacle, leader, group, grou
   return leader.id === "" ? "No leader is known" : `${leader.id} leads${count > 1 ? ` ${group}` : ""}`;
 }
 
+/** Put the problem codes in an obstacle's text into words. A node's id is followed by a colon, so it stays as it is. */
+function inWords(text) {
+  return text.replace(/\w+_\w+(?=[,)])/g, (code) => CAUSES[code] ?? code.replaceAll("_", " "));
+}
+
 function showSummary(now) {
   const { needed, reachable } = now.quorum;
   const { obstacle } = now;
@@ -180,7 +210,8 @@ function showSummary(now) {
   write($("#headline"), headline(now));
   const term = `term ${number(now.term ?? 0)}`;
   const up = reachable === null || now.nodes.length < needed ? [] : [`${reachable} of ${now.nodes.length} nodes up`];
-  write($("#quorum"), [term, ...up, obstacle?.text ?? (up.length ? more : "only this node's view")].join(" · "));
+  const outlook = obstacle ? inWords(obstacle.text) : up.length ? more : "only this node's view";
+  write($("#quorum"), [term, ...up, outlook].join(" · "));
   const silent = now.nodes.filter((node) => !node.role);
   const alarms = silent.map(({ id, liveness }) => `${id} ${liveness === "dead" ? "is dead" : "does not answer"}`);
   const lost = now.groups.filter(({ available }) => available === false);
@@ -323,8 +354,7 @@ function takeSample(now) {
   if (seen.includes(now.at)) return; // A new connection repeats the recent samples, which says nothing about now.
   seen = [...seen.slice(-REMEMBERED), now.at];
   heardAt = new Date();
-  clearTimeout(watchdog);
-  watchdog = setTimeout(reconnect, SILENCE_MS);
+  restartWatchdog();
   if (!now.is_unreachable) others = now.nodes.filter(({ id }) => id !== now.me.id);
   samples = [...samples.filter((each) => now.at - each.at <= 1000 * WINDOWS_S[1] && each.at < now.at), now];
   cancelAnimationFrame(drawing); // If several samples arrive together, draw only the last.
@@ -336,22 +366,45 @@ function takeSample(now) {
     showGroups(now);
     showHosts(now);
     showGauges(now);
-    connected(true);
+    showConnected(now);
+    if (!isLoading && now.revision !== listed) loadKeys(listed);
   });
 }
 
-function connected(is) {
-  document.body.classList.toggle("stale", !is);
-  const node = samples.at(-1)?.me.id;
-  write($("#connection"), is ? `as ${node} sees it` : "no connection");
+function restartWatchdog() {
+  clearTimeout(watchdog);
+  watchdog = setTimeout(showDisconnected, SILENCE_MS);
+}
+
+function showConnected(now) {
+  document.body.classList.remove("stale", "blank");
+  write($("#connection"), `as ${now.me.id} sees it`);
+  $("#access").hidden = $("#elsewhere").hidden = true;
   showLive();
-  $("#elsewhere").hidden = is || !others.length;
-  if (is || !heardAt) return;
+}
+
+/** Replace the summary with the reason why the page gets no samples. */
+function showFailure(headline, text, connection, title = headline) {
+  clearTimeout(watchdog);
   cancelAnimationFrame(drawing);
-  document.title = "Out of date · raftplug";
-  write($("#headline"), "This page is out of date");
-  write($("#quorum"), `${node} has sent nothing since ${heardAt.toLocaleTimeString()}. All figures are from then.`);
-  $("#alarm").hidden = true;
+  document.body.classList.add("stale");
+  document.body.classList.toggle("blank", !heardAt);
+  document.title = `${title} · raftplug`;
+  write($("#headline"), headline);
+  write($("#quorum"), text);
+  write($("#connection"), connection);
+  $("#alarm").hidden = $("#elsewhere").hidden = true;
+  showLive();
+}
+
+/** Show that the node is silent, or has refused the request with `error`. */
+function showDisconnected(error) {
+  const reason = error?.status ? error.message : "no connection";
+  if (error?.status === 404 && CHOSEN) return showFailure("No such group", reason, "");
+  if (!heardAt) return showFailure("There is no status", reason, "");
+  const since = `${samples.at(-1).me.id} has sent nothing since ${heardAt.toLocaleTimeString()}.`;
+  showFailure("This page is out of date", `${since} All figures are from then.`, reason, "Out of date");
+  $("#elsewhere").hidden = !others.length;
   const link = ({ id, url }) => (url ? make("a", { href: url + queryOf(CHOSEN) }, `${id}`) : `${id}`);
   const nodes = others.map(({ id, url }) => ({ id, url }));
   fill($("#elsewhere"), nodes, (other, at) => make("span", {}, at ? ", " : "Try another node: ", link(other)));
@@ -359,70 +412,59 @@ function connected(is) {
 
 // -- keys -------------------------------------------------------------------------------------------------------------
 
-let [keys, limit, total, isPart, planned] = [new Map(), PAGE, 0, false, 0];
-let hasChanges = false; // Whether changes have arrived since `showChanges` last began.
+let [keys, limit, isLoading] = [new Map(), PAGE, false];
+let listed = 0; // The revision of `keys`, or 0 if they must be loaded anew.
+let loading = new AbortController();
 
-let liveText = "";
-
+/** The keys are live if they are being refreshed, from a node that follows a working group. */
 function showLive() {
-  write($("#live"), document.body.classList.contains("stale") ? "not live" : liveText);
+  const now = samples.at(-1);
+  const own = now?.nodes.find(({ id }) => id === now.me.id);
+  const isCurrent = now && !now.obstacle && !own?.obstacle && !document.body.classList.contains("stale");
+  write($("#live"), listed && isCurrent ? `live, revision ${number(listed)}` : "not live");
 }
 
-/** Fetch the first `limit` keys with a prefix, and the total number of matches, from this node's local state. */
-async function list(prefix, limit, signal) {
-  const parameters = new URLSearchParams({ prefix, limit, level: "stale", decode: "yes" });
-  return (await ask(`/keys?${parameters}`, { signal })).json();
-}
-
-async function loadKeys(prefix, signal) {
-  const found = await list(prefix, limit, signal);
-  keys = new Map(found.keys.map(({ key, value, revision }) => [key, { value, revision }]));
-  total = found.count;
-  isPart = total > keys.size;
-  showKeys();
-  return found.revision;
-}
-
-function takeChange({ revision, set, deleted }) {
-  const last = isPart ? [...keys.keys()].reduce((one, other) => (one > other ? one : other), "") : null;
-  for (const key of deleted) keys.delete(key);
-  for (const [key, value] of Object.entries(set)) {
-    const isOpen = keys.get(key)?.row?.querySelector("details")?.open;
-    if (last === null || key <= last) keys.set(key, { value, revision, isOpen, changed: true });
+/** Fetch the first `limit` keys from this node's replica. Values that are unchanged since `after` are not fetched. */
+async function loadKeys(after = 0) {
+  if ($("#browser").hidden) return;
+  loading.abort();
+  const { signal } = (loading = new AbortController());
+  const parameters = new URLSearchParams({ prefix: $("#prefix").value, limit, after, level: "stale", decode: "yes" });
+  isLoading = true;
+  try {
+    let text = "";
+    await receive(`/keys?${parameters}`, "application/json", signal, (piece) => (text += piece));
+    const found = JSON.parse(text);
+    // A deletion makes room for an old key, whose value the page has never had.
+    const isMissing = ({ key, value, revision }) => value === undefined && keys.get(key)?.revision !== revision;
+    if (found.keys.some(isMissing)) return loadKeys();
+    showKeys(found);
+    listed = found.revision;
+  } catch (error) {
+    if (signal.aborted) return;
+    $("#browser").hidden = error.status === 400; // The group has another state machine.
+    listed = 0;
   }
-  liveText = `live, revision ${number(revision)}`;
+  isLoading = false;
   showLive();
-  hasChanges = true;
-  planned ||= setTimeout(showChanges, REDRAW_MS);
 }
 
-/** Redraw the keys after changes. If only some of the keys are loaded, fetch the total count from the server. */
-async function showChanges() {
-  hasChanges = false;
-  if (isPart && keys.size < limit) {
-    planned = 0;
-    return browse(); // Loaded keys were deleted, so keys that are not loaded take their place.
-  }
-  isPart ||= keys.size > 2 * limit;
-  if (isPart) keys = new Map(sorted().slice(0, limit));
-  const shown = keys;
-  const count = isPart ? await list($("#prefix").value, 0).then((found) => found.count, () => total) : keys.size;
-  planned = hasChanges ? setTimeout(showChanges, REDRAW_MS) : 0; // The count may predate those changes.
-  if (keys !== shown) return; // The keys were reloaded meanwhile.
-  total = count;
-  showKeys();
-}
-
-const sorted = () => [...keys.entries()].sort(([one], [other]) => (one < other ? -1 : 1));
-
-function showKeys() {
-  const rows = sorted().slice(0, limit);
-  $("#count").textContent = number(total);
-  $("#more").hidden = total <= rows.length;
-  $("#empty").hidden = total > 0;
-  $("#empty").textContent = $("#prefix").value ? "No key has this prefix." : "There are no keys yet.";
-  $("#keys").hidden = !total;
-  place($("#keys tbody"), rows.map(([key, entry]) => (entry.row ??= keyRow(key, entry))));
+/** Show a listing. The row of an unchanged key is kept, with its focus and its expanded value. */
+function showKeys({ keys: found, count }) {
+  const entry = ({ key, value, revision }) => {
+    const old = keys.get(key);
+    if (old?.revision === revision && (value ?? old.value) === old.value) return [key, old];
+    const isOpen = old?.row.querySelector("details")?.open;
+    const changed = listed > 0 && revision > listed;
+    return [key, { value, revision, row: keyRow(key, { value, revision, isOpen, changed }) }];
+  };
+  keys = new Map(found.map(entry));
+  write($("#count"), number(count));
+  $("#more").hidden = count <= found.length;
+  $("#empty").hidden = count > 0;
+  write($("#empty"), $("#prefix").value ? "No key has this prefix." : "There are no keys yet.");
+  $("#keys").hidden = !count;
+  place($("#keys tbody"), [...keys.values()].map(({ row }) => row));
 }
 
 function keyRow(key, { value, revision, isOpen, changed }) {
@@ -440,65 +482,61 @@ function keyRow(key, { value, revision, isOpen, changed }) {
 // -- main loops -------------------------------------------------------------------------------------------------------
 
 let running = new AbortController();
-let browsing = new AbortController();
 
 async function follow(signal) {
   while (!signal.aborted) {
-    const error = await listen(`/status${queryOf(CHOSEN)}`, signal, takeSample).catch((error) => error);
-    if (signal.aborted) return;
-    connected(false);
-    if (error?.status) write($("#connection"), error.message);
-    await pause(1000);
-  }
-}
-
-async function browse() {
-  browsing.abort();
-  const { signal } = (browsing = new AbortController());
-  const prefix = $("#prefix").value;
-  while (!signal.aborted) {
-    try {
-      const revision = await loadKeys(prefix, signal);
-      await listen(`/watch?${new URLSearchParams({ prefix, after: revision, decode: "yes" })}`, signal, takeChange);
-    } catch (error) {
-      $("#browser").hidden = error.status === 400; // The group has another state machine.
-    }
-    if (signal.aborted || $("#browser").hidden) return;
-    liveText = "not live";
+    listed = 0;
     showLive();
+    loadKeys(); // Before the stream, which may take the browser's last connection.
+    let hasSamples = false;
+    const error = await listen(`/status${queryOf(CHOSEN)}`, signal, (now) => {
+      hasSamples = true;
+      takeSample(now);
+    }).catch((error) => error);
+    if (signal.aborted) return;
+    // Only the next attempt shows why a working stream has ended: a node also ends it when its token is revoked.
+    if (!hasSamples) showDisconnected(error);
     await pause(1000);
   }
 }
 
-/** Give up on streams that have gone silent: a node that hangs, or whose host has vanished, does not close them. */
-function reconnect() {
-  if (!document.body.classList.contains("stale")) connected(false);
-  run();
-}
-
-/** Restart the streams, or stop them while the page is hidden: a browser allows few connections to one server. */
-function run() {
+/** Give up the current requests, and begin new ones. */
+function connect() {
   running.abort();
-  browsing.abort();
-  if (document.hidden) return;
   running = new AbortController();
   follow(running.signal);
-  if (CHOSEN) $("#browser").hidden = true; // /keys lists only the served group's keys.
-  else browse();
+}
+
+function start() {
+  $("#browser").hidden = Boolean(CHOSEN); // /keys lists only the served group's keys.
+  restartWatchdog();
+  connect();
+}
+
+function stop() {
+  clearTimeout(watchdog);
+  running.abort();
+  loading.abort();
+}
+
+/** A hidden page leaves its connection to other windows. */
+function followIfVisible() {
+  if (document.hidden) stop();
+  else start();
 }
 
 $("#search").addEventListener("submit", (event) => event.preventDefault());
 $("#prefix").addEventListener("input", () => {
   limit = PAGE;
-  browse();
+  loadKeys();
 });
 $("#more").addEventListener("click", () => {
   limit += PAGE;
-  browse();
+  loadKeys();
 });
 $("#all-groups").addEventListener("click", () => {
   groupLimit = Infinity;
   showGroups(samples.at(-1));
 });
-document.addEventListener("visibilitychange", run);
-run();
+document.addEventListener("visibilitychange", followIfVisible);
+followIfVisible();
