@@ -5,12 +5,27 @@ from typing import Final
 
 import apsw
 
+from raftplug_sqlite.syntax import tokens, verb_of
+
 VERBS: Final = frozenset({"savepoint", "release", "rollback"})
 _MAX_UNSENT: Final = 1000
 _PLAIN: Final = re.compile(
     r'(savepoint|release(?: savepoint)?|rollback(?: transaction)? to(?: savepoint)?) ([a-z_]\w{,99}|"[\w-]{1,99}");?',
     re.ASCII | re.IGNORECASE,
 )
+
+
+def follow(names: list[bytes], sql: str) -> None:
+    """Update the names of all open savepoints, outermost first, after a savepoint statement has succeeded."""
+    verb, text = verb_of(sql), [token[0] for token in tokens(sql) if token[0] != ";"][-1]
+    if text[0] in "'\"`[":
+        text = text[1:-1] if text[0] == "[" else text[1:-1].replace(text[0] * 2, text[0])
+    name = text.encode().lower()  # SQLite ignores the case of ASCII letters only.
+    if verb != "savepoint":
+        while names.pop() != name:
+            pass
+    if verb != "release":
+        names.append(name)
 
 
 class Savepoints:

@@ -54,6 +54,8 @@ class Session:
         snapshot: whether a transaction begins with a read view instead of the turn to write.
         is_open: whether a transaction is open.  It takes a ticket (its id, and its place in the write queue) only with
             its first statement.
+        is_claimed: whether the program has begun the transaction, and so will end it: see control.py.
+        savepoint_names: if a SAVEPOINT has begun the transaction, the names of all its savepoints.  Otherwise empty.
         must_wait: whether the transaction has written, or holds the turn to write until its end for another reason.
         has_written: whether the transaction has run a statement that can change the database.
         released: the future of the last rollback that this session did not wait for, but that other writers depend on.
@@ -82,7 +84,8 @@ class Session:
         """Reset the per-transaction state to "no transaction is open"."""
         self._savepoints = Savepoints()  # Reset this first, because a signal may interrupt this method.
         self.is_open = self.must_wait = self._is_explicit = self._is_view = self._has_fixed_keys = False
-        self.has_written = False
+        self.has_written = self.is_claimed = False
+        self.savepoint_names: list[bytes] = []
         # Whether the leader has answered a query that was sent ahead, possibly before the log gave the ticket its turn.
         self._may_be_early = False
         self._is_outdated = False  # Whether it lost its snapshot, and could not continue on a newer one.
@@ -100,15 +103,16 @@ class Session:
         Args:
             immediate: whether to wait now for the turn to write, as BEGIN IMMEDIATE does.
             explicit: whether the program sent a BEGIN statement.  As in `sqlite3`, BEGIN is allowed after queries.  If
-                those queries opened a transaction implicitly, that transaction is ended first.
+                those queries opened a transaction implicitly, that transaction is ended first.  One that is not
+                claimed but keeps the turn, as after `PRAGMA defer_foreign_keys`, continues instead.
         """
         self.stop_reading()
-        if self.is_open:
+        if self.is_claimed or self._is_lost:
             raise refusal(sqlite3.OperationalError, "cannot start a transaction within a transaction")
-        if immediate:
+        if immediate and not self.must_wait:
             yield from self._begin()
-        self.is_open, self._is_explicit = True, explicit
-        self.must_wait = self._has_fixed_keys = immediate
+        self.is_open, self._is_explicit, self.is_claimed = True, explicit, explicit
+        self.must_wait, self._has_fixed_keys = self.must_wait or immediate, immediate
 
     def _begin(self) -> Steps[None]:
         """Wait for the turn to write, and keep it until the transaction ends."""
@@ -117,7 +121,7 @@ class Session:
 
     def stop_reading(self) -> None:
         """End the open transaction if a query has opened it, and it has only read."""
-        if self.is_open and not (self.must_wait or self._is_explicit or self._is_lost):
+        if self.is_open and not (self.must_wait or self.is_claimed or self._is_lost):
             self.drop()
 
     def _interrupted(self, before: int) -> None:
@@ -152,7 +156,7 @@ class Session:
         As in `sqlite3`, this has no effect once the transaction has changed rows.  In a transaction that was opened
         with an explicit BEGIN, it has no effect after any kind of write.
         """
-        if not self._has_fixed_keys:
+        if not (self._has_fixed_keys and self.is_claimed):
             self._transaction.set_foreign_keys(enforced, is_lasting=True)
 
     def drop(self) -> None:
