@@ -7,8 +7,9 @@ that the function has created itself, as in a shortest-path search, is not part 
 from __future__ import annotations
 
 import inspect
-from types import BuiltinFunctionType, CodeType
+from types import CodeType
 
+from raftplug.classes.scan.hazards import changes_heap
 from raftplug.classes.scan.steps import Step, is_comprehension
 
 
@@ -40,10 +41,8 @@ class LibraryHeaps:
         if step.opname != "CALL" or len(step.inputs) < 2:
             return False
         function, heap, *_ = step.inputs
-        # The C module has exactly those functions of `heapq` that change their argument.
-        changes_heap = type(function.value) is BuiltinFunctionType and function.value.__module__ == "_heapq"
         is_own = heap.opname != "EITHER" and self._is_new.get(heap.text, False)
-        return changes_heap and not is_own and heap not in self._unrelated
+        return changes_heap(function.value) and not is_own and heap not in self._unrelated
 
     def _is_unrelated(self, step: Step) -> bool:
         """Return whether a step's result is computed without any parameter or free variable, except as an index."""
