@@ -16,8 +16,8 @@ from raftplug.classes.base import Replicated
 from raftplug.classes.calling import keyed_proxies, workers
 from raftplug.classes.keyed.machine import keyed
 from raftplug.errors import QueryFailed, TransitionFailed
-from raftplug.inspection.foreign import text_of, type_name
-from raftplug.machine.failures import describe, portable, stops_call
+from raftplug.inspection.foreign import text_of
+from raftplug.machine.failures import describe, kind_of, portable, stops_call
 from raftplug.machine.state_machine import Wait
 
 R = TypeVar("R", bound=Replicated)
@@ -53,7 +53,7 @@ def _done(failed: type[TransitionFailed | QueryFailed], execute: Callable[[Any],
         if stops_call(raised):
             raise
         reported = portable(raised)
-        raise describe(cast("Any", failed)(type_name(reported), text_of(reported)), reported) from None
+        raise describe(cast("Any", failed)(kind_of(reported), text_of(reported)), reported) from None
     future.set_result(answer.answer if isinstance(answer, Wait) else answer)
     return future
 

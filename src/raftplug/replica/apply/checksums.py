@@ -14,6 +14,7 @@ from typing import Any, Final
 from zlib import crc32
 
 from raftplug.codec import DEPTH
+from raftplug.errors import _OF_APPLICATION
 
 _MASK: Final = (1 << 32) - 1
 _ODD: Final = 0x9E3779B97F4A7C15  # Multiplying by it scatters the bits (Fibonacci hashing).
@@ -38,7 +39,8 @@ def checksum_of(value: Any) -> int:
 
 def checksum_of_error(kind: str) -> int:
     """Return the checksum of an exception of this kind.  The message is omitted: it may contain a memory address."""
-    return crc32(kind.encode("utf-8", "surrogatepass"), _RAISED)
+    name = kind.removeprefix(_OF_APPLICATION)  # Logs from before release 0.11.0 have the checksum of the bare name.
+    return crc32(name.encode("utf-8", "surrogatepass"), _RAISED)
 
 
 def _checksum(value: Any, depth: int) -> int:
