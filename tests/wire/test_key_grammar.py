@@ -7,7 +7,9 @@ import random
 import pytest
 
 from raftplug.errors import InvalidArgument
+from raftplug.wire.client_key import derive
 from raftplug.wire.cluster_key import VARIABLE, cluster_keys, read_key_file
+from raftplug.wire.grant import Grant
 
 pytest.importorskip("cryptography")
 
@@ -22,7 +24,6 @@ MISTAKES = [
     "$(cat /etc/raftplug/cluster.key)",
     "production-cluster-key\n{key}",
     "{key}\nrotated-in-january-2027",
-    "#-----------------------\n{key}",
     "{key} #production-cluster-key",
     "{key}#production",
     "RAFTPLUG_CLUSTER_KEY={key}",
@@ -73,7 +74,7 @@ def test_valid_text_gives_its_keys_and_revocations_whatever_the_white_space(read
 
 
 @pytest.mark.parametrize("mistake", MISTAKES)
-def test_a_path_label_comment_or_misspelled_prefix_is_refused_without_being_quoted(readers, mistake):
+def test_a_path_label_trailing_comment_or_misspelled_prefix_is_refused_without_being_quoted(readers, mistake):
     digits = random.Random(2).randbytes(32).hex()
     for key in (digits, f"encrypt:{digits}"):
         for read in readers:
@@ -125,3 +126,16 @@ def test_a_file_with_no_key_or_three_is_refused_by_its_name(tmp_path, text, coun
     (tmp_path / "cluster.key").write_text(text)
     with pytest.raises(InvalidArgument, match=rf"cluster\.key: give one key, or two during a rotation, not {count}"):
         read_key_file(tmp_path / "cluster.key")
+
+
+@pytest.mark.parametrize("end", ["\n", "\r\n"])
+def test_a_line_that_begins_with_a_number_sign_is_ignored_whatever_it_holds(readers, end):
+    signing, retired = "ab" * 32, "encrypt:" + "cd" * 32
+    client = derive(*cluster_keys(retired), Grant("web+a=read")).text()
+    comments = end.join(["# Made in January, for production", f"  #{retired}", f"# {client}", "#revoke:shop", ""])
+    for read in readers:
+        for text in (signing, f"encrypt:{signing}", f"encrypt:{signing}{end}{comments}revoke:web", client):
+            (found,), (expected,) = read(f"{comments}{text}{end}# The end"), cluster_keys(text.replace(comments, ""))
+            assert (found.secret, found.revoked) == (expected.secret, expected.revoked)
+        with pytest.raises(InvalidArgument, match="the key is empty"):
+            read(comments)

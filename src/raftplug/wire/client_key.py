@@ -70,8 +70,8 @@ def parse(text: str, where: str) -> ClientKey:
     found = _TEXT.fullmatch(text)
     if found is None or _checksum(found[1]) != found[4]:
         raise InvalidArgument(
-            f"{where}: a client key must be given alone, whole and unedited, without NAME=, quotes or comments; "
-            "for other rights, make a new one with `raftplug key`"
+            f"{where}: a client key must be given alone, whole and unedited, without NAME=, quotes or a comment on "
+            "its line; for other rights, make a new one with `raftplug key`"
         )
     grant = Grant(found[2])
     return _assemble(grant, bytes.fromhex(found[3]), GRANT_MAGIC + bytes([len(grant.text)]) + grant.text.encode())
