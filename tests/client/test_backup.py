@@ -21,6 +21,7 @@ from raftplug import Client, Node, core, errors
 from raftplug.base.ids import names_digest
 from raftplug.base.settings import Settings
 from raftplug.cli.commands.backup.copying import _await_leader
+from raftplug.client.admin import Admin
 from raftplug.client.backup import Archive, Backup, Writer
 from raftplug.client.backup import verified as groups_in
 from raftplug.client.groups import served_groups
@@ -270,6 +271,33 @@ def test_closing_a_client_right_after_a_backup_does_not_delay_later_backups() ->
             cluster.client.propose({"add": 1})
             with Client(cluster.url) as client:
                 assert client.backup(io.BytesIO(), record=False, timeout=2)["index"] > number
+
+
+@pytest.mark.parametrize("moment", ["before the download", "during the first write"])
+def test_backup_succeeds_if_a_newer_snapshot_replaces_the_one_that_it_asked_for(monkeypatch, moment) -> None:
+    indexes = []
+
+    def replace_snapshot(now):
+        if now == moment and not indexes:
+            other.propose({"add": 1})
+            indexes.append(other.snapshot()["index"])
+
+    class Upload(io.BytesIO):
+        def write(self, data):
+            replace_snapshot("during the first write")
+            return super().write(data)
+
+    def download_late(*arguments, download=Admin.download):
+        replace_snapshot("before the download")
+        return download(*arguments)
+
+    monkeypatch.setattr(Admin, "download", download_late)
+    with VirtualCluster(Counter) as nodes, Client(nodes.url, prefix=nodes.prefix) as other:
+        other.propose({"add": 1})
+        done = nodes.client.backup(upload := Upload())
+    (backup,) = groups_in(io.BytesIO(upload.getvalue()), "the upload")
+    assert backup.snapshot.index == done["index"]
+    assert (done["index"] >= indexes[0]) == (moment == "before the download")
 
 
 def test_a_backup_that_gets_sigterm_leaves_no_file(tmp_path, monkeypatch):
