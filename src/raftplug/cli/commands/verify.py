@@ -42,6 +42,7 @@ def command(paths: tuple[str, ...], as_json: bool) -> None:
 
     \b
     Exit codes: 0 intact; 1 corrupt, unreadable or not fully checked; 2 usage error.
+    For a backup, "corrupt" in the output of --json is true only if the check has found damage.
 
     \b
     Examples:
@@ -130,7 +131,7 @@ def _of_archived_group(
 
 
 def _of_backup(path: str) -> dict[str, Any]:
-    from raftplug.client.backup import missing_cut, verified
+    from raftplug.client.backup import UnknownVersion, missing_cut, verified
 
     name = "<stdin>" if path == "-" else path
     unchecked: list[str] = []
@@ -138,7 +139,8 @@ def _of_backup(path: str) -> dict[str, Any]:
         try:
             backups = verified(cast(BinaryIO, file), name, progress, partial(_check_state, unchecked))
         except MalformedMessage as error:
-            return {"file": name, "groups": [], "problems": [str(error)]}
+            is_corrupt = not isinstance(error, UnknownVersion)
+            return {"file": name, "corrupt": is_corrupt, "groups": [], "problems": [str(error)]}
     groups = []
     for backup in backups:
         row = {key: value for key, value in backup.describe().items() if key != "file"}
@@ -153,7 +155,7 @@ def _of_backup(path: str) -> dict[str, Any]:
         output.note(f"warning: this backup has no consistent cut: {no_cut}")
     cluster = max(each.cluster_id for each in backups).hex()
     cut = {"consistent_cut": not no_cut, "no_cut": no_cut or None}
-    return {"file": name, "cluster": cluster, **cut, "groups": groups, "problems": unchecked}
+    return {"file": name, "corrupt": False, "cluster": cluster, **cut, "groups": groups, "problems": unchecked}
 
 
 def _check_state(unchecked: list[str], backup: Backup, pieces: Iterator[bytes]) -> None:
