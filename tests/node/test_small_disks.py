@@ -17,7 +17,7 @@ from raftplug.replica.leader import full_disk
 from support.blobs import Blob, MeasuredBlob
 from support.deployment import IDS, Deployment
 from support.file_jobs import seeded_file_jobs
-from support.processes import invoke
+from support.processes import invoke, succeeded
 from support.small_disks import PLENTY, SmallDisks
 
 MB = 1 << 20
@@ -210,3 +210,35 @@ def test_status_shows_download_no_room_for_a_joining_node_without_space_for_the_
         assert "members yet (download_no_room)" in asyncio.run(unready(d.nodes["n3"], "a", 1, row))
         d.kill("n1")
         d.until(lambda: d.nodes["n3"].status("a")["obstacle"])
+
+
+@contextlib.contextmanager
+def two_groups_with_room_for_one_snapshot(root, machine):
+    """Yield a single node whose groups have snapshots of 12 MB.  Each new snapshot frees the space of the old one."""
+    groups, settings = dict.fromkeys("ab", machine), Settings(snapshot_entries=20)
+    with SmallDisks(root) as disks, Deployment(root, groups, peers=["n1"], settings=settings) as d:
+        d.start("n1")
+        disks.leave("n1", 100 * MB)
+        for group in groups:
+            d.client(group).propose(["size", 12 * MB], 20)
+            d.client(group).snapshot()
+            d.client(group).propose(1)
+        disks.leave("n1", 22 * MB)
+        yield d
+
+
+@pytest.mark.parametrize("cause", ["the log", "a backup", "a shutdown"])
+def test_groups_take_turns_if_their_snapshots_do_not_fit_together(tmp_path, caplog, cause):
+    with two_groups_with_room_for_one_snapshot(tmp_path, MeasuredBlob) as d:
+        applied = {group: d.nodes["n1"].status(group)["applied"] for group in "ab"}
+        if cause == "the log":
+            for future in [d.nodes["n1"].propose(2, group=group) for _ in range(20) for group in "ab"]:
+                future.result(5)
+            d.sleep(0.9)  # An abandoned snapshot would be retried after a second.
+        elif cause == "a backup":
+            succeeded(invoke("backup", str(tmp_path / "all.backup"), "--url", d.url))
+        else:
+            d.restart("n1")
+        assert "no room" not in caplog.text
+        for group, index in applied.items():
+            assert d.nodes["n1"].status(group)["metrics"]["snapshot_index"] >= index
