@@ -2,6 +2,7 @@
 
 import contextlib
 import errno
+import shutil
 from dataclasses import replace
 from unittest.mock import Mock
 
@@ -16,6 +17,7 @@ from raftplug.node.start.startup_checks import ClusterNotFound
 from raftplug.runtime.threads import here
 from raftplug.storage.archive.reader import ArchiveReader
 from support.deployment import IDS, Deployment, Ledger
+from support.processes import invoke
 
 pytestmark = pytest.mark.sim
 
@@ -118,6 +120,30 @@ def test_lost_spool_file_is_reported_as_a_gap_and_the_later_entries_are_archived
     site.sleep(15)
     assert site.codes("n1") == {"archive_gap"} and not spooled(site)
     assert any(b"call #99" in path.read_bytes() for path in (site.root / "archive").rglob("*.log"))
+
+
+@pytest.mark.parametrize("remedy", ["turn the archive on", "delete the folder"])
+def test_status_explains_the_files_that_wait_for_an_archive_that_was_turned_off(site, remedy):
+    def notes():
+        return [line for line in invoke("status", "--url", site.url).stdout.splitlines() if "unarchived" in line]
+
+    folder = site.root / "n1/unarchived"
+    with archive_away():
+        write(site, range(100))
+        assert not notes()
+        site.restart("n1", settings=replace(site.file["settings"], archive_dir=""))
+    site.sleep(1)
+    (note,) = notes()
+    assert str(folder) in note and "set archive_dir" in note and "delete" in note
+    if remedy == "delete the folder":
+        shutil.rmtree(folder)
+    else:
+        site.restart("n1")
+        site.sleep(15)
+        assert not spooled(site)
+        site.restart("n1", settings=replace(site.file["settings"], archive_dir=""))
+        site.sleep(1)
+    assert not notes() and site.codes("n1") == set()
 
 
 @pytest.mark.parametrize("is_archive_off", [False, True])

@@ -22,7 +22,7 @@ from raftplug.base.ids import Id, listed
 from raftplug.errors import InvalidArgument, MachineFailed
 from raftplug.identity.verdicts import Join, Restart
 from raftplug.node.archiving.archiver import Archiver
-from raftplug.node.archiving.spool import Spool
+from raftplug.node.archiving.spool import Leftovers, Spool
 from raftplug.node.archiving.writer import ArchiveWriter
 from raftplug.node.assembly import Executors
 from raftplug.node.loop import NodeLoop
@@ -274,6 +274,8 @@ class Startup:
             reporters=plan.reporters,
             problems=plan.problems,
         )
+        if plan.data_dir is not None and loop.archiver is None:
+            loop.leftovers = Leftovers(plan.data_dir)
         if isinstance(self._storage, DirectoryStorage):
             loop.scrubber = Scrubber(
                 self._storage,

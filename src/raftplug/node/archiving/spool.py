@@ -25,6 +25,7 @@ from raftplug.storage.archive.files import (
     names_in,
     write_file,
 )
+from raftplug.storage.archive.reader import ArchiveError, ArchiveReader
 from raftplug.storage.directory import SPOOL_NAME
 
 _GAP_NAME: Final = re.compile("gap-([0-9]+)")
@@ -101,3 +102,27 @@ class Spool:
 
     def _gap_ends(self, cluster: bytes, group: str) -> list[int]:
         return [int(match[1]) for match in map(_GAP_NAME.fullmatch, names_in(self._folder(cluster, group))) if match]
+
+
+class Leftovers:
+    """Tells the operator of files in the spool of a node whose archive is off.  Nothing else would ever remove them."""
+
+    def __init__(self, data_dir: str) -> None:
+        self._directory = os.path.abspath(os.path.join(data_dir, SPOOL_NAME))
+        self._exist = os.path.isdir(self._directory)
+
+    def notes(self) -> list[str]:
+        """Return a note for the status.  No files are added, so this stops reading the disk once none is left."""
+        self._exist = self._exist and self._has_files()
+        text = (
+            f"{self._directory} holds log entries that were waiting for the archive when it was turned off: set "
+            "archive_dir and restart the node to archive them, or delete that folder if no restore will need them"
+        )
+        return [text] if self._exist else []
+
+    def _has_files(self) -> bool:
+        try:
+            reader = ArchiveReader([self._directory])
+            return any(reader.files(each, group) for each in reader.clusters() for group in reader.groups(each))
+        except ArchiveError:
+            return os.path.isdir(self._directory)
