@@ -18,13 +18,14 @@ from raftplug.cli.commands.backup import copying
 from raftplug.client import cut
 from raftplug.client.backup import missing_cut, verified
 from raftplug.errors import RaftplugError
+from raftplug.offline.points import shown_time
 from raftplug.offline.restore import restore
 from raftplug.replica.snapshots import cuts
 from raftplug.wire.cut import LEASE_MS, Step
 from support.deployment import IDS, Deployment, Ledger
 from support.processes import invoke, succeeded
+from support.replays import back_up, started
 from support.replays import restore as restore_command
-from support.replays import started
 
 pytestmark = pytest.mark.sim
 
@@ -306,18 +307,21 @@ def test_restore_warns_if_its_groups_come_from_different_cuts(site):
     assert "no consistent cut" in done.stderr
 
 
-def test_restore_warns_that_a_replay_of_several_groups_has_no_consistent_cut(tmp_path):
+def test_restore_warns_of_a_missing_cut_if_it_replays_several_groups_up_to_a_time(tmp_path):
     archive = tmp_path / "archive"
     with Site(tmp_path, archive_dir=str(archive)) as site:
-        succeeded(site.begin().back_up())
+        back_up(site.begin(), backup := tmp_path / "all.backup", "ab")
+        site.sleep(1)
+        before = "--before", shown_time(site.clock.wall_us())
         site.relay("a", "b")
         site.sleep(11)  # The nodes archive the message.
-        replay = site.file_name, "--archive", archive, "--machine", "support.deployment:Ledger"
-        both = restore_command(site, "both", *replay)
-        one = restore_command(site, "one", *replay, "--group", "a")
-    assert (both.exit_code, one.exit_code) == (0, 0), both.output + one.output
+        replay = backup, "--archive", archive, "--machine", "support.deployment:Ledger"
+        both = restore_command(site, "both", *replay, *before)
+        one = restore_command(site, "one", *replay, *before, "--group", "a")
+        latest = restore_command(site, "latest", *replay)
+    assert (both.exit_code, one.exit_code, latest.exit_code) == (0, 0, 0), both.output + one.output + latest.output
     assert "no consistent cut" in both.stderr
-    assert "no consistent cut" not in one.stderr
+    assert "consistent cut" not in one.stderr + latest.stderr
 
 
 def test_replica_keeps_a_bounded_number_of_cuts_and_never_renews_a_pause(site):

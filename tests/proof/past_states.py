@@ -6,12 +6,17 @@ Each seed runs kv, SQL, the queue and keyed objects as four groups of three real
 share an archive or have one each, and go through kills, snapshots, backups and the replacement of a host.  After each
 write the search records its index and reads the state.  In the end it restores each group to a random index, and all
 groups to a random time, starts a node on each result, and reads the state again.
+
+It also keeps the archives as the loss of all nodes would leave them, while a follower lags and a group is archived
+early.  Each write follows the previous one, so a restore of all groups must have all writes up to some point, and no
+others.  After a graceful stop, it must have every write.
 """
 
 from __future__ import annotations
 
 import functools
 import random
+import shutil
 import sys
 from collections import Counter
 from pathlib import Path
@@ -63,6 +68,7 @@ class Operator:
             "min_free_disk_bytes": 0,
         }
         self.states = {group: {} for group in loads}  # By the text of the write that led to each.
+        self.history = []  # The states of all groups after each write.
         self.moments = []  # Each a time, and the states of all groups then.
         self.backups = []  # Each a file, and the index of each group in it.
         self.acts = []
@@ -82,11 +88,14 @@ class Operator:
             self.note_moment()
             for group in self.random.choices(list(self.loads), k=6):
                 self.write(group)
+        disaster = self.lose_all_nodes()
         self.d.forget_clients()
         self.d.stop()
         for group in self.loads:
             self.check_index(group)
         self.check_time()
+        self.check_disaster(*disaster)
+        self.check_latest("the stopped cluster", self.archives.values(), self.history[-1:])
 
     def start(self, id):
         self.d.start(id, settings=self.settings_of(id))
@@ -100,12 +109,36 @@ class Operator:
         load, client = self.loads[group], self.d.client(group)
         client.propose(load.append(self.random.choice(KEYS), text), 30)
         self.states[group][text] = load.state(client.read, KEYS)
+        self.history.append({group: list(states.values())[-1] for group, states in self.states.items() if states})
 
     def note_moment(self):
         self.d.sleep(0.005)
-        newest = {group: list(states.values())[-1] for group, states in self.states.items()}
-        self.moments.append((1000 * self.d.clock.wall_ms(), newest))
+        self.moments.append((1000 * self.d.clock.wall_ms(), self.history[-1]))
         self.d.sleep(0.005)
+
+    def lose_all_nodes(self):
+        """Copy the archives during some writes.  Return the copies, and the states that a restore may have."""
+        self.d.sleep(11)
+        archived = len(self.history)
+        leaders = {group: self.random.choice(IDS[:2]) for group in self.loads}
+        for group, id in leaders.items():
+            self.d.client(group).transfer_leadership(id)
+        # The third node lags in the groups that one of the others leads, and keeps up in the rest.
+        link, drop = {IDS[2], self.random.choice(list(leaders.values()))}, self.d.hub.drop
+        self.d.hub.drop = lambda source, target, message: {source, target} == link
+        for _ in range(2):
+            groups = self.random.choices(list(self.loads), k=8)
+            for group in groups:
+                self.write(group)
+                self.d.sleep(self.random.choice((0, 0.01, 1.5)))
+            for id in self.random.sample(IDS, self.random.randint(1, 3)):
+                self.d.client(groups[-1]).snapshot(id)  # This archives the group early.
+        self.d.sleep(self.random.choice((0, 0.2)))
+        paths = dict.fromkeys(self.archives.values())
+        copies = [shutil.copytree(path, path.with_name(f"left-{path.name}")) for path in paths]
+        self.d.hub.drop = drop
+        self.wait_for(IDS[2])
+        return copies, self.history[archived - 1 :]
 
     # -- checks --------------------------------------------------------------------------------------------------------
 
@@ -127,22 +160,47 @@ class Operator:
         time_us, states = self.random.choice(self.moments)
         self.check("all", self.backups[0][0], shown_time(time_us), states)
 
+    def check_disaster(self, archives, allowed):
+        self.check_latest("the lost cluster", archives, allowed)
+        if len(archives) > 1:
+            some = self.random.sample(archives, self.random.randint(1, 2))
+            self.check_latest("some archives", some, self.history, may_refuse=True)
+
+    def check_latest(self, what, archives, allowed, may_refuse=False):
+        name = what.replace(" ", "-")
+        result = self.restore(name, self.backups[-1][0], self.loads, archives)
+        if may_refuse and any(text in result.output for text in ("shows no consistent cut", "has a gap")):
+            assert result.exit_code and not (self.d.root / name).exists()
+            self.acts.append(f"{what} are refused")
+            return
+        assert result.exit_code == 0, f"a restore must succeed, but that of {what} printed: {result.output}"
+        found = self.read(name, self.loads)
+        assert found in allowed, (
+            f"a restore must have the archived writes up to one point, but that of {what} has {found}: {result.output}"
+        )
+        self.acts.append(f"restore of {what}" + " leaves out writes" * ("leaves out" in result.output))
+
+    def restore(self, name, backup, groups, archives, *options):
+        named = [f"--group={group}={__name__}:notes" if group == "keyed" else f"--group={group}" for group in groups]
+        return restore(self.d, name, backup, *(f"--archive={path}" for path in archives), *named, *options)
+
+    def read(self, name, groups):
+        with started(self.d, name, {group: self.loads[group].machine for group in groups}) as node:
+            return {group: self.loads[group].state(functools.partial(node.read, group=group), KEYS) for group in groups}
+
     def check(self, name, backup, before, expected):
-        groups = [f"--group={group}={__name__}:notes" if group == "keyed" else f"--group={group}" for group in expected]
-        archives = [f"--archive={path}" for path in self.archives.values()]
-        result = restore(self.d, name, backup, *archives, *groups, "--before", before)
+        result = self.restore(name, backup, expected, self.archives.values(), "--before", before)
         if name == "all" and "without its exact time" in result.output:
             self.acts.append("a time is refused, since all nodes that knew it were killed")
             return
         assert result.exit_code == 0, (
             f"a restore must succeed, but that of {name} before {before} printed: {result.output}"
         )
-        with started(self.d, name, {group: self.loads[group].machine for group in expected}) as node:
-            for group, state in expected.items():
-                found = self.loads[group].state(functools.partial(node.read, group=group), KEYS)
-                assert found == state, (
-                    f"a restore must reproduce the past state, but {group} before {before} is {found}, not {state}"
-                )
+        for group, found in self.read(name, expected).items():
+            state = expected[group]
+            assert found == state, (
+                f"a restore must reproduce the past state, but {group} before {before} is {found}, not {state}"
+            )
         self.acts.append(f"restore of {name}")
 
     # -- acts ----------------------------------------------------------------------------------------------------------

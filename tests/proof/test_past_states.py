@@ -14,3 +14,4 @@ pytestmark = pytest.mark.sim
 def test_point_in_time_restore_reproduces_the_state_recorded_at_that_point(tmp_path):
     acts = search(0, tmp_path)
     assert all(acts[f"restore of {name}"] for name in ("kv", "sql", "queue", "keyed", "all"))
+    assert acts["restore of the lost cluster leaves out writes"] and acts["restore of the stopped cluster"]

@@ -101,6 +101,8 @@ def _of_archives(directories: tuple[str, ...]) -> dict[str, Any]:
     ]
     if not losses:
         problems = {each: f"{each}; other files have all its entries, so no restore needs it" for each in problems}
+    for cluster in reader.clusters():
+        reader.ends(cluster, report)
     if unread := reader.unread():
         problems["unread"] = about_unread(unread)
     return {"archives": list(directories), "groups": groups, "problems": list(problems.values())}

@@ -132,3 +132,13 @@ class Backlog:
     def first_unarchived(self) -> int:
         """Return the index of the oldest entry that has yet to be written to the archive."""
         return self.runs[0].first if self.runs else self.copied + 1
+
+    def first_waiting(self) -> Stamp | None:
+        """Return the stamp of the oldest entry that has yet to be written to the archive; None if there is none."""
+        if self.runs:
+            return self.runs[0].stamps[0]
+        if self.copied >= self._raft.log.last_index:
+            return None
+        _, wall_us, source = self._stamps[0]
+        # This entry may not be committed, and a deposed leader cannot vouch for the entry that others have there.
+        return self.copied + 1, wall_us, _FOLLOWER if source == _LEADER else source

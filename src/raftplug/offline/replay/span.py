@@ -149,9 +149,13 @@ class Span:
         elif not self.excluded_early and entry.time_us < before_us and entry.kind in (TRANSITION, SESSION_TRANSITION):
             self.excluded_early = entry.index
 
-    def _refuse_point_before_backup(self, index: int | None, time_us: int | None) -> None:
+    def backup_us(self) -> int:
+        """Return the time of the backup, which is the earliest time that can be restored."""
         # The host that made the backup may have a slow clock, so the leader's last logged time counts too.
-        made_us = max(self.time_us, self.backup.reader().sessions.tick.wall_us)
+        return int(max(1000 * self.backup.made_at_ms, self.backup.reader().sessions.tick.wall_us))
+
+    def _refuse_point_before_backup(self, index: int | None, time_us: int | None) -> None:
+        made_us = self.backup_us()
         if (index is not None and index <= self.target) or (time_us is not None and time_us < made_us):
             point = f"entry {index}" if time_us is None else shown_time(time_us)
             raise InvalidArgument(

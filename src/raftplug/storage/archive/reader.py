@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Final, NamedTuple
 
 from raftplug.base.constants import ENTRY_HEADER_BYTES
+from raftplug.storage.archive.ends import Ends, ends_files_in, read_ends
 from raftplug.storage.archive.files import (
     CLUSTER_NAME,
     ArchiveFile,
@@ -112,6 +113,19 @@ class ArchiveReader:
         """Return a group's files in the order of their first entries, without reading them."""
         found = (file for folder in self._folders.get(cluster, ()) for file in files_in(folder, cluster, group))
         return sorted(found, key=lambda file: (file.first, file.last, file.path))
+
+    def ends(self, cluster: bytes, on_damage: Callable[[ArchiveError], None]) -> dict[str, Ends]:
+        """Return the contents of each writer's newest ends file.  Unusable files are reported and left out."""
+        newest: dict[str, Ends] = {}
+        for folder in sorted(self._folders.get(cluster, ())):
+            for writer, path in ends_files_in(folder).items():
+                try:
+                    ends = read_ends(path, cluster)
+                except ArchiveError as error:
+                    on_damage(error)
+                else:
+                    newest[writer] = max(newest.get(writer, ends), ends, key=lambda each: each.time_us)
+        return newest
 
     def unread(self) -> list[ArchiveFile]:
         """Return the files that `files` leaves out because they are compressed, or in a nested copy."""

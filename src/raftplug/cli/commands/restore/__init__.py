@@ -72,7 +72,8 @@ def _machines_by_group(ctx: click.Context, parameter: click.Parameter, values: t
     "--before",
     metavar="INDEX|TIME",
     help="Stop the replay before this entry index (for a single group), or before a time such as 14:05 or "
-    "2026-03-01T14:05:30+01:00. A time without a zone is local. Default: the end of the archive.",
+    "2026-03-01T14:05:30+01:00. A time without a zone is local. Default: the end of the archive, or with several "
+    "groups, its last consistent cut.",
 )
 @click.option(
     "--machine",
@@ -97,7 +98,8 @@ def _machines_by_group(ctx: click.Context, parameter: click.Parameter, values: t
     "--allow-incomplete",
     is_flag=True,
     help="Restore even if the result lacks writes: the archive ends before the backup, continues in another cluster "
-    "after a recovery or a restore, or has timestamps from a wrong clock.",
+    "after a recovery or a restore, or has timestamps from a wrong clock. Without --before, each group is replayed to "
+    "the end of its own archive, even if that is no consistent cut.",
 )
 @options.as_json
 def command(
