@@ -27,12 +27,15 @@ class AbortLog:
         # The index and term of each uncommitted entry that this replica has logged.  Index 0: it could not log one.
         self._pending: list[tuple[int, int]] = []
 
-    def append_found(self) -> None:
-        """Log the aborts that the last job has found."""
+    def append_found(self, term: int) -> None:
+        """Log the aborts that the last job has found, if this replica still leads in `term`.
+
+        After an election, another leader may have sealed their entries, or overwritten them.
+        """
         raft = self._raft
         found, self._aborts.found = self._aborts.found, []
         self._aborts.learn(found)
-        may_append = raft.role == LEADER and raft.transferee is None
+        may_append = raft.role == LEADER and raft.term == term and raft.transferee is None
         for start in range(0, len(found), _PER_ENTRY):
             index = raft.propose(NOOP, encode_aborts(found[start : start + _PER_ENTRY])) if may_append else 0
             self._pending.append((index, raft.term))

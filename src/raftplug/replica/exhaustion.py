@@ -111,7 +111,7 @@ class Exhaustion:
             self._replay.careful = first, last  # The next attempt finds out which entry of the batch is responsible.
             return True
         if any(abort.entry == first for abort in self._applier.aborts.found):
-            self._skips.aborts.append_found()
+            self._skips.aborts.append_found(self._raft.term)
         elif (caller := self._caller_of(first)) is not None:
             self._skips.discard(first, cause)
             self._plan_scouting(first, caller)

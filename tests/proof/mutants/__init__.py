@@ -5,6 +5,7 @@ A bug is added as one `Mutant` at the end of its file; when a function moves, on
 
 from mutants import (
     agreement,
+    ahead,
     checkpoints,
     class_rules,
     clocks,
@@ -46,6 +47,7 @@ from mutants.mutant import Mutant
 
 AREAS: dict[str, tuple[Mutant, ...]] = {
     "agreement": agreement.MUTANTS,
+    "ahead": ahead.MUTANTS,
     "checkpoints": checkpoints.MUTANTS,
     "class_rules": class_rules.MUTANTS,
     "clocks": clocks.MUTANTS,

@@ -89,7 +89,7 @@ class Deployment:
             self._load.is_on = False
             Migrations(self._stage, self.hosts, self._load, self._operator).play()
             return
-        if self.setup.name == "months-end":
+        if self.setup.is_months_end:
             self._load.is_on = False
             MonthsEnd(self._stage, self.hosts, self._load, self._operator).play()
             return
@@ -129,6 +129,7 @@ class Deployment:
             operator.supply_code()
         operator.expect("a write after the faults", operator.serves)
         operator.audit()
+        self._faults.overwrites.audit()
         operator.roll_out(self._stage.random.choice(self.hosts).edition)
         # A crash during a rollout may stall the group, so it is tried only where recovery is promised.
         end_process = self._faults.end if recovers_by_itself else Host.stop

@@ -218,6 +218,27 @@ class _Time(_Plain):
         return self.apply_transition(transition)
 
 
+_INDEXED: Final = """
+    @property
+    def size(self):
+        return len(self.rows)
+"""
+_SIDE: Final = "edition-side"
+_SIDE_GROUP: Final = """
+from raftplug import Replicated, replicated
+
+class Book(Replicated):
+    def __init__(self):
+        self.added = []
+
+    @replicated
+    def add(self, token):
+        self.added.append(token)
+        return len(self.added)
+
+    def tokens(self):
+        return self.added
+"""
 _FEATURES: Final = {"digest": "_Digest", "batches": "_Batches", "time": "_Time"}
 _MIGRATION_STEP: Final = "editions._execute(self.rows, 0, 0, 'same', 'nothing')"  # A second run would show as a row.
 
@@ -227,7 +248,7 @@ class Editions(dict[str, Draft]):
 
     Args:
         kind: the kind of state machine.
-        features: the optional methods that a plain state machine implements.
+        features: see `Setup`.
         is_harmless: whether the editions in `EDITS` all give the same results.
         run: provides the random generator for the edits, and the trace.
         resources: removes the modules when it is closed.
@@ -269,15 +290,19 @@ class Editions(dict[str, Draft]):
         Keyed objects are migrated when they are loaded.  So a node with the faulty code can still fail on an old object
         (MigrationFailed) after a corrected edition has raised the group's version.
         """
+        imported = [self[name] for name in self._classes if name in self]
         if getattr(error, "kind", None) == "UpgradePending":
-            return any(self[name].migrates_from(1) for name in self._classes)
-        has_faulty_code_run = any(self[name].is_failing for name in self._classes)
+            return any(draft.migrates_from(1) for draft in imported)
+        has_faulty_code_run = any(draft.is_failing for draft in imported)
         return self._kind is Kind.KEYED and has_faulty_code_run and getattr(error, "kind", None) == "MigrationFailed"
 
     def source(self, name: str) -> str:
         """Return the source of an edition.  Its last line gives each edition a distinct code fingerprint."""
         draft = self[name]
-        if self._kind.is_class:
+        if "index" in self._features:
+            text = draft.source("Book", _METHODS.format(behavior=draft.behavior) + _INDEXED)
+            text = text.replace("class Book(", "from raftplug import indexed\n@indexed('size')\nclass Book(")
+        elif self._kind.is_class:
             text = draft.source("Book", _METHODS.format(behavior=draft.behavior))
         else:
             text = self._plain_source(draft.behavior)
@@ -297,6 +322,12 @@ class Editions(dict[str, Draft]):
         if name not in self._classes:
             self.install(name, {name: self.source(name)})
         return self._classes[name]
+
+    def side_class(self) -> Any:
+        """Return the class of the side groups, which is never edited."""
+        if _SIDE not in self._classes:
+            self.install(_SIDE, {_SIDE: _SIDE_GROUP})
+        return self._classes[_SIDE]
 
     def install(self, edition: str, sources: dict[str, str]) -> None:
         """Write `sources` to files and import them in order.  The module named `edition` must define `Book`."""

@@ -1,7 +1,8 @@
 """The scenario "months-end": all accounts close at once, through a small outbox, and with a slow follower.
 
 Each account closes twice.  Closing takes simulated time, emits an invoice, and may exceed the quota.  A worker answers
-each invoice with a call that emits a receipt.  One object may repeat a timer from the distant past.  The script checks:
+each invoice with a call that emits a receipt.  One object may repeat a timer from the distant past.  In "ahead-ticks",
+leaders lose such ticks after executing them.  The script checks:
 
 - no charge is booked in a period that has ended;
 - the outbox always drains, and each invoice and each receipt arrives;
@@ -25,6 +26,7 @@ from raftplug.testing.simulation.deployments.editions import Kind
 from raftplug.testing.simulation.deployments.host import TIMEOUT_MS, Host
 from raftplug.testing.simulation.deployments.load import Load
 from raftplug.testing.simulation.deployments.operator import Operator
+from raftplug.testing.simulation.deployments.overwrites import isolate, leader_ahead
 from raftplug.testing.simulation.deployments.stage import Stage
 from raftplug.testing.simulation.plan import MS
 from raftplug.testing.simulation.report import Violation
@@ -107,7 +109,8 @@ class MonthsEnd:
         self._choice = choice = stage.random.choice
         self._is_keyed = stage.setup.kind is Kind.KEYED
         self._names = [f"a{number}" for number in range(choice((20, 80)) if self._is_keyed else 20)]
-        self._has_faults = choice((False, True))
+        self._overwrites = "overwrite" in stage.setup.scenario.faults
+        self._has_faults = choice((False, True)) or self._overwrites
         self._growth = choice((0, 0, 1_000))
         self._has_runaway = self._is_keyed and choice((False, True))
         self._outbox_bytes = choice((_OUTBOX_BYTES, _OUTBOX_BYTES, 1 << 20))
@@ -128,7 +131,9 @@ class MonthsEnd:
         stage.after(self._choice((0, 0, 4_000)) * MS, self._work_now_and_then)
         for _ in range(6):
             stage.wait(self._choice((300, 1_500)))
-            if self._has_faults:
+            if self._overwrites:
+                self._overwrite()
+            elif self._has_faults:
                 self._disturb()
         stage.quiet = True
         while not self._has_all_messages():
@@ -181,6 +186,15 @@ class MonthsEnd:
         end()
         self._stage.wait(self._choice((0, 100, 1_200)))
         host.start()
+
+    def _overwrite(self) -> None:
+        """Cut off a leader that runs ahead, and give it a call behind its next tick."""
+        if leader := leader_ahead(self._stage, self._hosts):
+            self._stage.fault("overwrite", leader.id)
+            time_ms = isolate(self._stage, self._hosts, leader)
+            name = self._choice(self._names)
+            leader.ask("write", self._call(name, "charge", name, True))
+            self._stage.wait(time_ms)
 
     # Requests
 
