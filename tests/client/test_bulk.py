@@ -273,8 +273,8 @@ def test_node_propose_many_accepts_more_transitions_than_max_pending(tmp_path: A
         node.propose_many([1])
 
 
-def test_propose_many_example_in_the_embedding_docs_works(hub: Any, node: FakeNode) -> None:
-    page = (Path(__file__).parents[2] / "docs" / "embedding.md").read_text()
+def test_propose_many_example_in_the_reference_works(hub: Any, node: FakeNode) -> None:
+    page = (Path(__file__).parents[2] / "docs/details/client/embedding.inc").read_text()
     (example,) = (each for each in re.findall(r"```python\n(.*?)```", page, re.DOTALL) if "propose_many" in each)
     names: dict[str, Any] = {"raftplug": raftplug, "Iterable": Iterable}
     exec(example, names)  # noqa: S102

@@ -171,8 +171,8 @@ def test_the_tutorial_runs_and_its_data_survives_a_restart(tmp_path):
 
 @pytest.mark.slow
 def test_examples_of_the_keyed_objects_and_side_effects_guides_run(capsys):
-    define, call, index, find, several = blocks((DOCS / "objects.md").read_text(), "python")
-    retry, emit, work, charge, batches, repair = blocks((DOCS / "side-effects.md").read_text(), "python")
+    define, call, index, find, claim, owner, several, many, keep = blocks((DOCS / "objects.md").read_text(), "python")
+    retry, emit, work, charge, batches, lanes, repair = blocks((DOCS / "side-effects.md").read_text(), "python")
 
     def send_mail(*mail, message_id):
         raise KeyboardInterrupt(*mail)
@@ -188,32 +188,29 @@ def test_examples_of_the_keyed_objects_and_side_effects_guides_run(capsys):
         names["carts"]["bob"].charge(5)
         with pytest.raises(KeyboardInterrupt, match="'bob', 5"):
             exec(batches, names)  # noqa: S102
-        exec(repair, names)  # noqa: S102
-    exec(index, names)  # noqa: S102
+        names["carts"]["erin"].charge(6)
+        with pytest.raises(KeyboardInterrupt, match="'erin', 6"):
+            exec(lanes, names)  # noqa: S102
+        exec(repair + many, names)  # noqa: S102
+        assert names["carts"]["dave"].count("gift") == 1
+    exec(keep + index + claim, names)  # noqa: S102
     with VirtualCluster(raftplug.keyed(names["Account"])) as cluster:
-        exec(find, {**names, "client": cluster.client})  # noqa: S102
-    assert capsys.readouterr().out == "0\n['alice']\n['alice'] 1\n['bob'] None\n"
+        exec(find + owner, {**names, "client": cluster.client})  # noqa: S102
+    assert capsys.readouterr().out == "0\n['alice']\n['alice'] 1\n['bob'] None\nann ['email:ann@example.org']\n"
 
 
 @pytest.mark.slow
 @pytest.mark.every_commit
 def test_examples_of_the_replicated_classes_guide_run():
     guide = (DOCS / "replicated.md").read_text()
-    define, call, wait, mirror, stored, _, own, validate, test = blocks(guide, "python")
+    define, call, wait, mirror, _, test = blocks(guide, "python")
+    (own,) = blocks((DOCS / "details/classes/replicated.inc").read_text(), "python")
+    call = call.replace('raftplug.Client("redis://127.0.0.1:7379", group="stock")', "three.client")
     wait = textwrap.indent(wait.replace("timeout=30", "timeout=0") + "    break", "    ")
-    cluster = "from raftplug.testing import ThreeNodes\nthree = ThreeNodes(Stock).__enter__()\nclient = three.client\n"
+    cluster = "from raftplug.testing import ThreeNodes\nthree = ThreeNodes(Stock).__enter__()\n"
     end = "import asyncio\nasyncio.run(main())\nthree.__exit__()\ntest_a_hold_expires()"
-    program = f"{define}{stored}{validate}{own}{cluster}{call}{mirror}{test}async def main():\n{wait}\n{end}"
+    program = f"{define}{own}{cluster}{call}{mirror}{test}async def main():\n{wait}\n{end}"
     assert python("-c", program) == "3\n2\n0\n"
-
-
-def test_json_example_rejects_deep_nesting_before_it_overflows_the_stack():
-    (example,) = blocks(section("replicated.md", "Validate untrusted input"), "python")
-    exec(example, names := {})  # noqa: S102
-    assert names["parse"]('{"a": ["\\"' + "[" * 99 + '"]}') == {"a": ['"' + "[" * 99]}
-    for text in ("[" * 100_000, '["]",' * 100_000):
-        with pytest.raises(ValueError, match="nested too deeply"):
-            names["parse"](text)
 
 
 def test_periodic_timer_example_fires_in_every_period():
@@ -235,6 +232,15 @@ def embedding_example(word, server, page="embedding.md"):
 def test_embedding_example_resumes_from_its_data_directory(valkey_server, tmp_path):
     example = embedding_example("bootstrap=", valkey_server)
     assert [python("-c", example, cwd=tmp_path) for _ in range(2)] == ["1\n1\n", "2\n2\n"]
+
+
+@pytest.mark.slow
+def test_examples_of_the_client_guide_print_what_their_comments_show():
+    connect, timeout, retry, coroutine, *_ = blocks((DOCS / "client.md").read_text(), "python")
+    program = connect + timeout + retry + coroutine
+    with dev() as cluster:
+        printed = python("-c", cluster.localized(program))
+    assert printed.split() == re.findall(r"  # (.*)", program) == ["3", "b'green'"]
 
 
 @pytest.mark.slow
