@@ -1,4 +1,4 @@
-"""Tests a disk that really fills up, and the upgrade steps of docs/sqlite.md with two versions of SQLite.
+"""Tests a disk that really fills up, and the upgrade steps of docs/reference/sqlite.md with two SQLite versions.
 
 python plugins/raftplug-sqlite/tests/sql_operations.py
 
