@@ -73,7 +73,7 @@ def test_driver_passes_the_upstream_tooz_test(name: str, url: str, monkeypatch: 
 
 
 def test_manuals_tooz_example_runs(url: str) -> None:
-    text = (Path(__file__).parents[3] / "docs/primitives.md").read_text()
+    text = (Path(__file__).parents[3] / "docs/details/locks/primitives.inc").read_text()
     lines = next(block for block in text.split("```") if block.startswith("python\nfrom tooz"))
     written: list[str] = []
     exec(lines[7:].replace("raftplug+redis://localhost:6379?group=primitives", url), {"write": written.append})  # noqa: S102
