@@ -1,4 +1,4 @@
-"""Runs the examples of docs/kv.md from top to bottom on one store, and compares their output with the page."""
+"""Runs the examples of docs/kv.md and of its details in order on one store, and compares their output with the text."""
 
 from __future__ import annotations
 
@@ -17,12 +17,13 @@ from raftplug_kv import Machine
 from raftplug.cli import main
 from raftplug.testing import ThreeNodes
 
-PAGE = Path(__file__).parents[3] / "docs" / "kv.md"
+DOCS = Path(__file__).parents[3] / "docs"
+TEXT = (DOCS / "kv.md").read_text() + (DOCS / "details/kv/kv.inc").read_text()
 
 
 def examples() -> Iterator[tuple[str, str]]:
     """Yield each command or Python snippet with its expected output."""
-    blocks = re.findall(r"^```(\w*)\n(.*?)^```$", PAGE.read_text(), re.MULTILINE | re.DOTALL)
+    blocks = re.findall(r"^```(\w*)\n(.*?)^```$", TEXT, re.MULTILINE | re.DOTALL)
     for (language, text), (_, following) in zip(blocks, [*blocks[1:], ("", "$ ")], strict=True):
         if language == "python":
             yield text, "" if following.startswith("$ ") or "print(" not in text else following
