@@ -229,6 +229,6 @@ def test_only_different_values_of_a_plugins_single_valued_option_cause_a_warning
     assert converted == ["f"] * line.count("own")
 
 
-def test_operations_guide_lists_every_config_key():
-    text = (Path(__file__).parents[2] / "docs" / "operations.md").read_text()
+def test_reference_lists_every_config_key():
+    text = (Path(__file__).parents[2] / "docs/details/settings/operations.inc").read_text()
     assert [name for name in OPTIONS if f"`{name}`" not in text] == []

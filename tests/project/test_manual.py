@@ -270,8 +270,14 @@ def test_write_a_transport_steps_end_in_a_working_cluster(tmp_path):
 
 
 def test_production_guide_shows_the_configuration_file_in_deploy():
-    (shown,) = blocks((DOCS / "operations.md").read_text(), "toml")
+    shown, _ = blocks((DOCS / "operations.md").read_text(), "toml")
     assert tomllib.loads(shown) == tomllib.loads((ROOT / "deploy" / "raftplug.toml").read_text())
+
+
+def test_production_guide_creates_the_redis_user_of_the_redis_guide():
+    texts = section("operations.md", "Create a Redis user"), section("redis.md", "ACL")
+    shown, tested = (re.findall(r"(?m)^ACL SETUSER raftplug .*", text) for text in texts)
+    assert shown == tested != []
 
 
 def test_each_problem_code_has_its_remedy_and_links_only_to_a_section_that_mentions_the_code():
