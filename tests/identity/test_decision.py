@@ -1,4 +1,4 @@
-"""Tests for `decide`, which chooses how a node starts.  `STARTS` mirrors the table in docs/membership.md."""
+"""Tests for `decide`, which chooses how a node starts.  `STARTS` mirrors the manual's table "What a start does"."""
 
 from dataclasses import replace
 from itertools import product
@@ -28,7 +28,7 @@ def running(*nodes, **frames):
 
 NEW, BLANK = Disk(Stage.NEW, node("n1", b"")), Disk(Stage.BLANK, node("n1", b""), founders=PEERS)
 USED = Disk(Stage.USED, node("n1", run_history=RunHistory(since_ms=9)), Place.MOVED)
-ARCHIVED = "new; no node has data, but the [archive](archive.md#after-a-restore-or-recovery) has entries of its groups"
+ARCHIVED = "new; no node has data, but the archive has entries of its groups"
 STARTS = {  # The disk, what is observed, and the verdicts without and with auto_join.
     "used": [(USED, running(), Restart, Restart), (USED, running(node("n2")), Restart, Restart)],
     "new; no cluster exists": [
@@ -62,7 +62,8 @@ STARTS = {  # The disk, what is observed, and the verdicts without and with auto
 
 
 def test_every_row_of_the_manuals_startup_table_has_test_cases():
-    table = (Path(__file__).parents[2] / "docs/membership.md").read_text().split("## What a start does")[1]
+    page = (Path(__file__).parents[2] / "docs/details/commands/membership.inc").read_text()
+    table = page.split("### What a start does")[1]
     assert [row.split("|")[1].strip() for row in table.split("\n\n")[1].splitlines()[2:]] == list(STARTS)
 
 

@@ -12,6 +12,7 @@ from raftplug_kv import KV
 
 from support.keys import CLUSTER_KEY, NEXT_KEY
 from support.manual import section
+from support.pages import DOCS
 from support.processes import PATIENCE_S, PEERS, invoke, succeeded
 from support.production import Production
 from support.waiting import wait_until
@@ -196,15 +197,15 @@ def test_hosts_can_be_replaced_added_and_removed(site):
 
 
 @pytest.mark.parametrize(
-    ("page", "title"),
+    "text",
     [
-        ("recovery.md", "Rival clusters"),
-        ("recovery.md", "Two logs of one group"),
-        ("groups.md", "Groups on different nodes"),
+        pytest.param(section("recovery.md", "Conflicting clusters"), id="conflicting-clusters"),
+        pytest.param(section("recovery.md", "Two logs of one group"), id="two-logs"),
+        pytest.param((DOCS / "details/commands/groups.inc").read_text(), id="groups-on-different-nodes"),
     ],
 )
-def test_a_cluster_can_be_backed_up_under_the_prefix_that_the_manual_suggests(site, page, title):
-    prefix = re.search(r"prefix,\s+such\s+as\s+`(?:--prefix )?(.*?)`", section(page, title))[1]
+def test_a_cluster_can_be_backed_up_under_the_prefix_that_the_manual_suggests(site, text):
+    prefix = re.search(r"prefix,\s+such\s+as\s+`(?:--prefix )?(.*?)`", text)[1]
     site.stop()
     site.start(options=f"--prefix {prefix}")
     site.put("green", prefix=prefix)
@@ -217,7 +218,7 @@ def test_a_cluster_can_be_backed_up_under_the_prefix_that_the_manual_suggests(si
 def test_client_keys_and_backup_commands_work_as_documented(site):
     site.follow(*blocks(section("operations.md", "Connect a program")))
     assert site.color(key=(site.root / "web.key").read_text().strip()) == "blue"
-    site.follow(*blocks(section("operations.md", "Back up and monitor")))
+    site.follow(*blocks(section("security.md", "Client keys")))
     backup = section("backup.md", "Backup")
     for _ in range(2):
         site.follow(blocks(backup)[1])
