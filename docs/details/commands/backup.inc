@@ -10,14 +10,8 @@
 `raftplug verify` also fails if a backup contains a malformed SQL database. To check that, it unpacks the database in
 `TMPDIR`.
 
-### The consistent cut of a backup
-
-To take the cut, the leaders hold new writes back for a few round trips. If the command dies in that moment, they resume
-by themselves, normally after 250 ms and at most after 4 s. [The protocol](../internals/cut.md) explains why that is
-enough.
-
-A backup of several groups has no cut with `--stale`, or while any member runs a release before 0.10.0. `backup`,
-`verify` and `restore` then warn `no consistent cut`. Nor do separate backups of several groups form a cut.
+The warning `no consistent cut` means that the groups were [copied one after another](#raftplug-backup). Separate
+backups of several groups form no cut either.
 
 ### Record a streamed backup
 
@@ -98,13 +92,10 @@ of these:
 
 ### Replay across a code change
 
-If you have deployed new code since the backup, the replay may need the earlier code too. It compares the outcome of
-each entry (its result and state change) with the [checksums in the log](../internals/agreement.md). If the installed
-code gives a different outcome, or there is no way to confirm that it gives the same one, the command stops with
-`group bank needs the code …`.
-
-Install [the code that the message names](../deploying-code.md#when-the-group-needs-other-code), and repeat the same
-command. You need the fewest runs if you start with the oldest code.
+A replay stops with `group bank needs the code …` if the installed code gives a different outcome than the log records,
+or if there is no way to confirm that it gives the same one. Install
+[the code that the message names](../deploying-code.md#when-the-group-needs-other-code), and repeat the same command.
+You need the fewest runs if you start with the oldest code.
 
 A run that stops because it needs different code saves the progress of all groups in the file `DATA_DIR.replay`, next to
 the data directory. A run that fails for another reason saves nothing. The next run must be made by the same user, from
@@ -132,9 +123,7 @@ numbers have grown by less than a million per second since that restore.
 | a kv key's `version` | It returns to its earlier value. In a transaction, compare `MOD` rather than `VERSION`. |
 | etcd response headers | `cluster_id` changes, and `raft_term` jumps ahead. |
 | leases, locks and elections | Those in the restored state keep their holders. New fencing tokens jump ahead. |
-| a `Counter` | It returns to its value in the backup, so do not use a `Counter` for fencing. |
 | the work queue | Job ids jump ahead, and reserved jobs are released. |
-| timers and the outbox | A timer that had fired after the restored point fires again, and emits its message with a new id. |
 | SQLite | Open transactions are rolled back. |
 | your own state machine | It must [raise its own counters](../plugins/time-and-leases.md#restores). |
 

@@ -34,12 +34,11 @@ node creates a missing directory with that mode, if it can write to the parent. 
 
 ### Graceful shutdown
 
-On SIGTERM, SIGINT or `Node.stop`, a node transfers the leadership of its groups, and then saves a snapshot of each, so
-that the next startup need not replay the log. The nodes exchange messages meanwhile, so stop them before Redis.
+Nodes exchange messages while they shut down, so stop them before Redis.
 
-That can take minutes for a large state, so configure your supervisor to wait. The files in `deploy/` allow an hour
-before they kill the node. During a long shutdown, the node logs what it is waiting for every 10 seconds. A second
-Ctrl-C ends `raftplug node` immediately, like a crash.
+The final snapshot can take minutes for a large state, so configure your supervisor to wait. The files in `deploy/`
+allow an hour before they kill the node. During a long shutdown, the node logs what it is waiting for every 10 seconds.
+A second Ctrl-C ends `raftplug node` immediately, like a crash.
 
 The node itself has no fixed time limit. It waits as long as the snapshot makes progress, and likewise for a check of
 the state machine's files that precedes the snapshot. It gives up on the snapshot if, for example:

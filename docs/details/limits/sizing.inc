@@ -1,15 +1,10 @@
 ### Memory of a node
 
-Add up the state, its history, the log since the last snapshot, the results cached for retries, and any data that is
-copied while a snapshot is taken. For [keyed objects](../objects.md), count their
-[cache](../objects.md#the-cache-of-keyed-objects) instead of the state.
-
 The [totals in Sizing](../sizing.md#how-much-ram-and-disk-space) include about 800 MiB for the process and for stalled
 HTTP watchers. They are estimates from kv's
 [memory per key](../../benchmarks/results/results.md#memory-of-the-key-value-store). With small records, allow 19 times
-the state for nested values under kv's text keys, and 4 to 12 times for a single instance of a `Replicated` class, whose
-default quota is therefore 512 MiB. Celery's results may [exceed the quota](#raftplug-queue) by 256 MiB or more. If that
-reserve fills too, a solo worker exits.
+the state for nested values under kv's text keys, and 4 to 12 times for a single instance of a `Replicated` class.
+Celery's results may [exceed the quota](#raftplug-queue), and if that reserve fills too, a solo worker exits.
 
 If your own program embeds a node with a large state, start the program with `MALLOC_ARENA_MAX=1`. Otherwise glibc may
 retain memory for the state in the heaps of several threads. `raftplug node` applies this limit automatically.
@@ -36,8 +31,7 @@ keys a shorter [`ttl`](classes.md#raftplugidempotent).
 
 For each group, allow four times the size of its snapshot, plus 100 MB, and plus `max_uncommitted_bytes` (64 MiB) if its
 writes take [two commits](../deploying-code.md#code-that-is-not-deterministic). That covers the log, the current
-snapshot, a new one, and one downloaded from another node. A snapshot holds the state and any history, such as kv's old
-revisions or a class's outbox.
+snapshot, a new one, and one downloaded from another node.
 
 [Indexes](../objects.md#when-indexes-are-built) need disk space outside the quota. A million small objects with three
 indexes take about 290 MB on each node, and about two minutes of CPU time to build.
@@ -75,11 +69,9 @@ If a leader's snapshot takes several seconds while it slows its log, many concur
 clients their locks. The node logs `writes have waited for over a second`. To avoid all waits, allow 2.5 times the data
 directory's peak size, plus 256 MiB and the archive. That peak includes whatever is written during a snapshot.
 
-| what does not fit | effect |
-|---|---|
-| a new snapshot, or one downloaded from another node | The snapshot is abandoned, and writes continue. The node reports `snapshot_no_room` or `download_no_room`. The log is not compacted meanwhile. |
-| the log | The node reports `disk_full`, and transfers the leadership of its groups. It neither starts elections nor acknowledges entries. |
-| the database file of keyed objects or of SQLite | That replica stops, and rebuilds its state once there is space. Meanwhile it still serves stale reads. With keyed objects, a read that needs the file, for example of an object that is not cached, raises `Unavailable`. |
+If the database file of keyed objects or of SQLite does not fit, that replica stops, and rebuilds its state once there
+is space. Meanwhile it still serves stale reads. With keyed objects, a read that needs the file, for example of an
+object that is not cached, raises `Unavailable`.
 
 To store a snapshot, including one for a backup, a node needs free space of the snapshot's size plus up to 18 MB. SQLite
 needs the snapshot's size a second time if a read-only transaction that began before the last write is still open,

@@ -1,10 +1,7 @@
 ### How corruption is repaired
 
-| What is corrupt | Automatic repair |
-|---|---|
-| a state machine's file, such as an SQL database | If the node is the leader, it transfers the leadership. The replica sets the file aside, loads its snapshot and replays its log. Clients use other members meanwhile. Reads from the node's own process, such as those of its services, wait. |
-| the journal (which stores the log) or a snapshot, while the node runs | The node writes it again from memory. A backup that was reading the snapshot may fail; repeat it. |
-| the log or a snapshot, at startup | The node fetches it from the leader, and shows `log_repair`. |
+A leader that finds a corrupt file of a state machine transfers the leadership. During the repair, reads from the node's
+own process, such as those of its services, wait. A backup that was reading a corrupt snapshot may fail; repeat it.
 
 If calls hit corruption again right after a repair, the replica waits up to a minute between attempts.
 
