@@ -1,7 +1,8 @@
 """Data that earlier releases wrote, in golden/releases/, and the program that records it.  Never rewrite an archive.
 
-"Record a release" in docs/CONTRIBUTING.md says how to run this module.  An archive is named after its release.  It
-holds the groups of recorded_data.py, with one part of their data in a snapshot, and another in the log after it:
+"Record a release" in docs/internals/CONTRIBUTING.md says how to run this module.  An archive is named after its
+release.  It holds the groups of recorded_data.py, with one part of their data in a snapshot, and another in the log
+after it:
 
 killed/     the data directories of three nodes, copied while they ran, and so as SIGKILL would leave them
 stopped/    the same directories after a graceful shutdown

@@ -1,7 +1,7 @@
 """Data that the archives of earlier_releases.py lack, and the program that records it in golden/releases/more/.
 
-Run this module as "Record a release" in docs/CONTRIBUTING.md describes, with Celery installed too.  An archive holds
-the data directory of one node, as SIGKILL would leave it.  Never rewrite an archive.
+Run this module as "Record a release" in docs/internals/CONTRIBUTING.md describes, with Celery installed too.  An
+archive holds the data directory of one node, as SIGKILL would leave it.  Never rewrite an archive.
 
 queue  a snapshot with a Celery result, a half-finished chord, a reserved job and, from 0.7.0 on, a queue that expires
 alarm  from 0.5.0 on: a log that has a class's new schema, while a timer of the class is pending
