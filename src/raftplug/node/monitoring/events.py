@@ -71,10 +71,13 @@ class Event:
 
 
 class Subscription(OfOneProcess):
-    """One observer's queue of events.  It ends when the node stops or you call `close`.  Thread-safe.
+    """One observer's queue of events, as returned by `Node.subscribe`.  Thread-safe.
 
-    Iterate over it with `for` or `async for`, or call `get`.  The queue holds at most 10,000 events or 16 MB.  Beyond
-    that, the oldest events are dropped, and an event of kind "lost" says how many.
+    Iterate over it with `for` or `async for`, or call `get`.  The subscription ends when the node stops, when you call
+    `close`, or at the end of its `with` block.
+
+    The queue holds at most 10,000 events or 16 MiB.  Beyond that, the oldest events are dropped, and an `Event` of kind
+    "lost" says how many.
 
     Raises:
         InvalidArgument: there is no such kind of event, or a method was called in a forked child.
@@ -86,7 +89,7 @@ class Subscription(OfOneProcess):
         for kind in kinds:
             if type(kind) is not str or kind not in KINDS:
                 raise InvalidArgument(f"unknown event {short(kind)}: choose from {', '.join(KINDS)}")
-        self.kinds = frozenset(kinds or KINDS)
+        self.kinds: frozenset[str] = frozenset(kinds or KINDS)
         """The kinds of events that this subscription receives."""
         self._node = node
         self._most = whole(most, "most", 1, _MAX_EVENTS)
