@@ -14,7 +14,6 @@ import raftplug
 from raftplug import core
 from raftplug.problems import CODES
 from raftplug.testing import VirtualCluster, advance
-from raftplug.transport.embedded_server import EmbeddedServer
 from support import servers
 from support.dev import dev
 from support.manual import section, shown_output
@@ -50,82 +49,85 @@ def readme(heading):
     return (ROOT / "README.md").read_text().split(f"## {heading}\n")[1].split("\n## ")[0]
 
 
-def quick_start():
-    (script,) = blocks(readme("Quick start"), "sh")
-    return script + re.search(r"`(kill .*?)`", readme("Quick start"))[1] + "\n"
+def counter_example():
+    (example,) = blocks(readme("A class that survives its leader"), "python")
+    return example
+
+
+class QuickStart:
+    """The README's plugin, saved in a directory, and the commands that start and stop its nodes on a Redis."""
+
+    def __init__(self, directory, url):
+        self.directory = directory
+        text, example = readme("A plugin on your Redis"), counter_example()
+        module, project = (directory / name for name in re.findall(r"`(counter/.*?)`", text))
+        module.parent.mkdir()
+        counter = example[example.index("class ") : example.index("with ")]
+        module.write_text("import raftplug\n" + counter + "".join(blocks(text, "python")))
+        project.write_text(*blocks(text, "toml"))
+        (script,) = blocks(text, "sh")
+        install = "python -m pip install -q --no-index --no-build-isolation --target site"
+        self.start = script.replace("pip install", install).replace("redis://localhost:6379", url)
+        self.stop = re.search(r"`(kill .*?)`", text)[1] + "\n"
+        self.env = {"PYTHONPATH": path_with(directory / "site")}
+
+    def run(self, script):
+        return shell(script, self.directory, **self.env)
+
+    def logs(self):
+        return [(self.directory / f"n{number}.log").read_text() for number in (1, 2, 3)]
 
 
 @pytest.mark.slow
 @pytest.mark.every_commit
 def test_the_example_of_the_readme_can_be_pasted_into_a_repl(tmp_path):
-    example, _ = blocks(readme("Your own class"), "python")
-    done = subprocess.run([sys.executable, "-i"], input=example, cwd=tmp_path, capture_output=True, text=True)
+    done = subprocess.run([sys.executable, "-i"], input=counter_example(), cwd=tmp_path, capture_output=True, text=True)
     assert done.stdout.split() == ["1", "2"] and "Error" not in done.stderr, done.stderr
 
 
 def test_the_example_of_the_readme_runs_twice(tmp_path):
-    example, _ = blocks(readme("Your own class"), "python")
+    example = counter_example()
     for _ in range(2):
         assert python("-c", example, cwd=tmp_path).split() == re.findall(r"# (\d)", example) == ["1", "2"]
 
 
 @pytest.mark.slow
 @pytest.mark.every_commit
-def test_the_quick_start_of_the_readme_runs(valkey_server, tmp_path):
-    before, after = quick_start().split("redis://localhost:6379")
-    example = blocks((ROOT / "README.md").read_text(), "python")[0]
-    (tmp_path / "example.py").write_text(example.replace("redis://localhost:6379", valkey_server.url))
-    # Without a compiler, the program prints a warning unless a core is chosen explicitly.
-    after = after.replace("kill ", f"RAFTPLUG_CORE={core.name} python example.py > printed 2>&1\nkill ")
-    after += re.search(r"`(raftplug bench .*?)`", readme("Cython against pure Python"))[1]
-    after += " --seconds 0.02 --url $RAFTPLUG_REDIS"
-    output = shell(before + valkey_server.url + after, tmp_path)
-    assert (tmp_path / "printed").read_text() == "3\n"
-    assert "\ngreen\n" in output and "group default: leader" in output
+def test_the_quick_start_installs_a_plugin_and_calls_it_and_then_the_benchmark_runs(valkey_server, tmp_path):
+    steps = QuickStart(tmp_path, valkey_server.url)
+    bench = re.search(r"`(raftplug bench .*?)`", readme("Cython against pure Python"))[1]
+    output = steps.run(f"{steps.start}{steps.stop}{bench} --seconds 0.02 --url $RAFTPLUG_REDIS")
+    assert output.startswith("3\n")
     assert f"machine kv, its typical load\ntransport #1: {valkey_server.url}\n" in output
     assert output.endswith("; machine kv\n")
 
 
 @pytest.mark.slow
-@pytest.mark.every_commit
-def test_readme_steps_install_a_user_package_and_call_it_on_the_quick_start_cluster(tmp_path):
-    text = readme("Your own class")
-    example, hook = blocks(text, "python")
-    module, project = (tmp_path / name for name in re.findall(r"`(counter/.*?)`", text))
-    module.parent.mkdir()
-    module.write_text("import raftplug\n" + example[example.index("class ") : example.index("with ")] + hook)
-    project.write_text(*blocks(text, "toml"))
-    (steps,) = blocks(text, "sh")
-    steps = steps.replace("pip install", "python -m pip install -q --no-index --no-build-isolation --target site")
-    with EmbeddedServer() as server:
-        start, stop = quick_start().replace("redis://localhost:6379", server.url).split("raftplug status\n")
-        output = shell(f"{start}{steps}{stop}wait", tmp_path, PYTHONPATH=path_with(tmp_path / "site"))
-    assert output.endswith("\ngreen\n3\n")
-
-
-@pytest.mark.slow
 def test_the_quick_start_can_be_pasted_twice_and_then_stops_all_its_nodes(valkey_server, tmp_path):
-    start, stop = quick_start().replace("redis://localhost:6379", valkey_server.url).split("raftplug status\n")
-    assert shell(f"{start}{start}set +e\n{stop}wait", tmp_path).count("\ngreen\n") == 2
-    assert all("stopped\n" in (tmp_path / f"n{number}.log").read_text() for number in (1, 2, 3))
+    steps = QuickStart(tmp_path, valkey_server.url)
+    assert steps.run(f"{steps.start}{steps.start}set +e\n{steps.stop}wait") == "3\n6\n"
+    assert all("stopped\n" in log for log in steps.logs())
 
 
 @pytest.mark.slow
 def test_the_quick_start_stops_nodes_that_still_wait_for_redis(tmp_path):
-    start, rest = quick_start().replace("redis://localhost:6379", REFUSED_URL).split("done\n")
-    (kill,) = re.findall(r"(?m)^kill .*", rest)
+    steps = QuickStart(tmp_path, REFUSED_URL)
+    start, _ = steps.start.split("done\n")
     waiting = "for n in n1 n2 n3; do until grep -q 'waiting for Redis' $n.log; do sleep 0.1; done; done"
-    shell(f"{start}done\n{waiting}\n{kill}\nwait", tmp_path)
-    assert all((tmp_path / f"n{number}.log").read_text().endswith("stopped\n") for number in (1, 2, 3))
+    steps.run(f"{start}done\n{waiting}\n{steps.stop}wait")
+    assert all(log.endswith("stopped\n") for log in steps.logs())
 
 
 @pytest.mark.slow
 @pytest.mark.every_commit
-def test_readme_quick_start_commands_work_against_raftplug_dev(tmp_path):
+def test_readme_dict_lock_and_quick_start_work_against_raftplug_dev(tmp_path):
+    (example,) = blocks(readme("A dict and a lock"), "python")
     with dev() as cluster:
-        assert f"`{cluster.redis}`" in cluster.localized((ROOT / "README.md").read_text())
-        commands = quick_start().split("done\n")[1].split("kill ")[0]
-        assert "\ngreen\ngroup default: leader" in cluster.shell(commands, tmp_path, ZSH)
+        (tmp_path / "example.py").write_text(cluster.localized(example))
+        # Without a compiler, the program prints a warning unless a core is chosen explicitly.
+        assert shell("python example.py 2>&1", tmp_path, RAFTPLUG_CORE=core.name) == "3\n"
+        steps = QuickStart(tmp_path, cluster.redis)
+        assert steps.run(f"{steps.start}{steps.stop}wait") == "3\n"
 
 
 @pytest.mark.timeout(230)  # About thirty processes, one after another.
