@@ -16,3 +16,25 @@ it is killed, the group may [need the old code](../deploying-code.md#when-the-gr
 
 A periodic timer from `__init__` that stopped during a rollback starts again with the new code, if its method sets that
 same timer. Otherwise the nodes warn that it `is not started again`: start it from a replicated method of each object.
+
+### When a write takes two commits
+
+The leader normally executes a write [before its commit](../deploying-code.md#the-second-commit). It waits for the
+commit in these cases, and a note in `raftplug status` then says why:
+
+- The group has a witness.
+- A voter is shut down, has been down since the last election, or runs 0.10.0.
+- The members run different code.
+- The leader's disk space is short.
+- A hook listens for `raftplug_transition_state`.
+
+### A write that is executed but not committed
+
+No caller can see the effect of such a write. But its method's `print` or log line may belong to a call that never takes
+effect. A leader that is cut off with such a write reloads its state, and rebuilds its indexes. For a moment it reports
+`group_failed`, and stale reads at that node can wait for about two election timeouts.
+
+Nor can a graceful shutdown save that write's outcome. Suppose that all links are cut with a write in flight, and all
+nodes then restart with code that gives it another outcome. The group then
+[asks for the old code](../deploying-code.md#when-the-group-needs-other-code), and contradicts no answer. Start the
+nodes with that code until the group serves, and deploy again.

@@ -31,7 +31,7 @@ an idempotency key:
 | store a new class or Enum member, or set a timer for a new method | Increase the version, and use the new class, member or timer only once `logged.version()` has reached that version. Otherwise a node with the old code reports `code_needed` until you complete the rollout. |
 | make a class frozen | Nothing. But once frozen objects are stored, you can neither unfreeze the class nor roll back. To make the objects mutable again, convert them in `migrate` to a class with a different name. |
 | add a member to a `Flag` | Add it at the end, because flags are stored as numbers. |
-| rename the `Replicated` class itself | Start the nodes with [`renamed`](../membership.md#renaming). |
+| rename the `Replicated` class itself | Start the nodes with [`renamed`](commands.md#rename-a-cluster-or-a-state-machine). |
 | rename a stored class or an Enum member | Keep the stored name. For a class, declare `raftplug.Types(Old=New)`. For an Enum member, add the alias `OLD = NEW` after the member. |
 | rename a timer's method, or change its parameters | Give the new method a different name. Keep the old method until its timers, including the [failed ones](../side-effects.md#timers-that-fail), are gone. |
 

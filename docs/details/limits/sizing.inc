@@ -14,7 +14,7 @@ retain memory for the state in the heaps of several threads. `raftplug node` app
 If the objects of a state refer to each other in cycles, allow 2.5 times the memory. `raftplug node` frees such garbage
 from time to time, and each collection pauses the node for about a second per million objects. If it logs
 `a full garbage collection paused the node`, raise `election_timeout_ms` to several times the logged pause, or refer to
-other objects by id. For keyed objects, a [smaller cache](../objects.md#the-cache-of-keyed-objects) shortens the pause
+other objects by id. For keyed objects, a [smaller cache](objects.md#the-cache-of-keyed-objects) shortens the pause
 too. A `StateMachine` that grows much faster than its log pauses in the same way, unless it defines
 [`state_sizes()`](machines.md#raftplugstatemachine).
 
@@ -30,10 +30,10 @@ keys a shorter [`ttl`](classes.md#raftplugidempotent).
 ### Disk space of a node
 
 For each group, allow four times the size of its snapshot, plus 100 MB, and plus `max_uncommitted_bytes` (64 MiB) if its
-writes take [two commits](../deploying-code.md#code-that-is-not-deterministic). That covers the log, the current
+writes wait for [a seal](../deploying-code.md#the-second-commit). That covers the log, the current
 snapshot, a new one, and one downloaded from another node.
 
-[Indexes](../objects.md#when-indexes-are-built) need disk space outside the quota. A million small objects with three
+[Indexes](objects.md#when-indexes-are-built) need disk space outside the quota. A million small objects with three
 indexes take about 290 MB on each node, and about two minutes of CPU time to build.
 
 The log and the snapshots cannot be on separate volumes: both are in the data directory. If snapshots slow your writes,

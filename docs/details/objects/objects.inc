@@ -45,7 +45,7 @@ Each group of keyed objects has a separate cache on each node, whose size may di
 addition, up to 32 MiB of changes wait in memory to be written to disk. If memory is short, lower `cache_bytes`, or
 limit the number of objects with `cache_objects`: 10,000 objects take about 20 MB.
 
-If the objects' SQLite file is missing or [corrupt](../damage.md#corruption-in-keyed-objects), the node rebuilds it.
+If the objects' SQLite file is missing or [corrupt](problems.md#corruption-in-keyed-objects), the node rebuilds it.
 Except on Windows, a running node locks the file, so other SQLite programs cannot open it.
 
 ### Checks and sweeps after a code change

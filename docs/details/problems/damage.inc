@@ -66,7 +66,7 @@ If the SQLite file of a group's [keyed objects](../objects.md) is missing or cor
 [the table](#how-corruption-is-detected) may be found only when replicas disagree, or by a scrub or `raftplug verify`.
 Even so, a snapshot, backup or export never completes with a wrong or missing row.
 
-The file of the [indexes](../objects.md#when-indexes-are-built) is verified on every read and in every scrub. If it is
+The file of the [indexes](objects.md#when-indexes-are-built) is verified on every read and in every scrub. If it is
 corrupt, the node builds it again from its own objects.
 
 At startup, a node checks the whole SQLite file if it has at most 8 MiB. For a larger file, it checks only the metadata

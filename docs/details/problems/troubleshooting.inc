@@ -34,7 +34,7 @@ In this table and the next two, `…` stands for a name or a number.
 | `the transition may have been executed, or may be executed later` | The write has timed out. Check `raftplug status`, and read [when a retry is safe](../client.md#errors-and-retries). |
 | `send less at a time, or raise max_transition_bytes`, `bytes at most (max_transition_bytes)` | The write is too large. Split it, or [raise the limit](../sizing.md#large-values) on the nodes and the client. |
 | `so the group has skipped it`, `exhausted the stack or the memory` | A call has [raised `RecursionError` or `MemoryError`](../plugins/machines.md#a-call-that-exhausts-the-stack-or-the-memory). [Validate its arguments](../replicated.md#validate-untrusted-input). |
-| `takes no new name beyond` | [Remove named sessions](../client.md#exactly-once-writes-across-restarts) that are no longer needed. |
+| `takes no new name beyond` | [Remove named sessions](client.md#exactly-once-writes-across-restarts) that are no longer needed. |
 | `too many operations in txn request` | [Change the keys in another way](../kv.md#change-many-keys-atomically). |
 | `database space exceeded`, `database is full` | The group is out of space. [Delete data, or raise the quota](../sizing.md#a-state-that-reaches-its-quota). SQL has [other size limits](limits.md#raftplug-sqlite) too. |
 | `the client key … lacks the right` | Create a [client key](../security.md#client-keys) that has the right. |

@@ -16,7 +16,7 @@ Add these options to the query string of the `--serve` URL. beanstalkd has [thre
 | `response_bytes` | gRPC | `256MiB` | The size limit for a range response, and for one revision in a watch without `fragment`; larger ones get `RESOURCE_EXHAUSTED` |
 | `max_load` | rqlite | `4GB` | The size limit for an upload to `/db/load` or `/boot`, both before and after decompression |
 
-A service on `[::]` [does not accept IPv4](../operations.md#ports-and-firewall). All services of a node share one
+A service on `[::]` [does not accept IPv4](settings.md#ports-and-firewall). All services of a node share one
 [connection budget](../plugins/kit.md#connection-budget).
 
 ### Requests that a service refuses

@@ -16,7 +16,7 @@ These options go into the query of a [Redis URL](../redis.md#urls):
 You can also use redis-py's other URL options, except that its pool and retry options are ignored.
 
 Changing the address in the URL, or removing a user name or password, needs a restart. With
-[tooz](../primitives.md#tooz), write several servers as `raftplug+redis://a?also=redis://b`.
+[tooz](locks.md#tooz), write several servers as `raftplug+redis://a?also=redis://b`.
 
 ### Timeouts for a distant Redis server
 

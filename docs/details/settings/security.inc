@@ -58,7 +58,7 @@ Compare the keys on both hosts:
 - The names and rights of keys are visible in Redis. Keys do not expire.
 - If a class does not inherit from `Replicated`, its queries need the right `write`, since they could change its state.
 - If you write your own state machine, the right `read` is only as safe as its `query` method.
-- If a key lacks the right `write`, a failover can [end its SQL transaction](../sqlite.md#snapshots).
+- If a key lacks the right `write`, a failover can [end its SQL transaction](sqlite.md#read-snapshots).
 - When a key is revoked, its watches end with `PermissionDenied`, and its mirrors and locks log that error. A write in
   flight may raise `OutcomeUnknown`.
 

@@ -183,7 +183,7 @@ to a copy of the database, and writes wait while that copy is made. For such a w
 for two WALs, each of 256 MiB or the database's size, whichever is larger.
 
 A full disk [stops only that node's replica](../troubleshooting.md#a-state-machine-fails) until there is space. A node
-detects and repairs [corruption of its database](../damage.md#corruption-in-an-sql-database) by itself.
+detects and repairs [corruption of its database](problems.md#corruption-in-an-sql-database) by itself.
 
 At [every startup](../performance.md#restarts), a node rebuilds the database from its snapshot and log. A snapshot of a
 [large database](../../benchmarks/results/results.md#sqlite) can delay a write by a second. On an overloaded host, raise

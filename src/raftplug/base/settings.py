@@ -188,10 +188,10 @@ class Settings:
     check.  Groups then record their backups only if `archive_dir` or `archive_retention_ms` is set."""
     strict_outcomes: int = switch(1)
     """Whether a response from your own code waits until the call's outcome (its result and state change) is confirmed
-    in the log, which costs a second commit.  This applies to classes, to state machines without `stable_transitions`,
-    and to SQL with your own functions.  Turn it off on every node only if you vouch that the code computes the same
-    outcomes on all hosts.  Otherwise a failover or a restart can undo an acknowledged call.  Without it, a call that
-    raises RecursionError or MemoryError also stops every replica."""
+    in the log.  This applies to classes, to state machines without `stable_transitions`, and to SQL with your own
+    functions.  Except for classes, it costs a second commit.  Turn it off on every node only if you vouch that the code
+    computes the same outcomes on all hosts.  Otherwise a failover or a restart can undo an acknowledged call.  Without
+    it, a call that raises RecursionError or MemoryError also stops every replica."""
     scrub_interval_ms: int = milliseconds(86_400_000, can_be_off=True)
     """Interval at which a node reads its files in the background, to find and repair corruption before the data is
     needed.  The default is one day.  0 disables scrubbing."""

@@ -47,7 +47,7 @@ class Values:
         self.restore({})
 
     def apply(self, transition: dict[str, Any], admit: Admit | None = None) -> Any:
-        """Apply a put, delete, append or cas (compare and swap), and return its result; see docs/kv.md.
+        """Apply a put, delete, append or cas (compare and swap), and return its result; see docs/reference/kv.md.
 
         `admit` is called with the number of bytes by which the state would grow, and raises if that exceeds the quota.
         If it is None, no size limits apply.
