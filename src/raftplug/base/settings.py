@@ -128,7 +128,8 @@ class Settings:
     2 seconds.
 
     Keyed objects have a different default schedule.  Their snapshot is due when the log has grown by an eighth of the
-    previous snapshot's size, and by at least 16 MiB since that snapshot was completed.  It is also due after large
+    previous snapshot's size, and by at least 16 MiB since that snapshot was completed.  Unless disk space is short, the
+    log must also have reached half the size of the objects' file, or 64 MiB.  A snapshot is also due after large
     deletions: when the previous snapshot exceeds 1.5 times the objects' current size by more than 4 MiB."""
     keep_entries: int = count(1_000)
     """Number of entries that stay in the log although a snapshot covers them, so that a slightly lagging follower can

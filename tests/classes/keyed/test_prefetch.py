@@ -64,6 +64,18 @@ def test_batch_of_entries_loads_its_objects_with_one_select(tmp_path):
     assert len(selects) == 1 and [carts.read(key, "count", "tea") for key in KEYS[1:7]] == [2] * 6
 
 
+def test_short_runs_of_slow_entries_share_one_select(tmp_path):
+    carts = filled(tmp_path)
+    subject = applier(carts.machine)
+    subject.set_sealed(True)
+    subject.apply(1, [(TICK, 1, Tick(1, 10**15, b"12345678", carts.at.version).encode())], FOREVER, False)
+    carts.read("a", "whole")
+    selects = selects_of(carts)
+    assert subject.run_length.entries < 4
+    subject.apply(2, [plainly({"key": key, "call": ["add", "tea"]}) for key in KEYS[1:7]], FOREVER, False)
+    assert len(selects) == 1
+
+
 def test_batch_of_reads_loads_its_objects_with_one_select(tmp_path):
     carts = filled(tmp_path)
     subject, selects = applier(carts.machine), selects_of(carts)

@@ -98,10 +98,23 @@ def test_entries_commit_while_stream_snapshot_blocks(tmp_path):
         wait_until(lambda: node.status()["sizes"]["snapshot"], "the snapshot")
 
 
+def keyed_snapshot_due(*, snapshot_mib, file_mib, stored_at=0, is_cramped=False):
+    """Return the index at which a snapshot follows the one at index 10, if each entry has 1 MiB."""
+    megabytes = Mock(_settings=Settings(), _raft=Mock(snapshot_index=10), stored_at=stored_at)
+    megabytes.snapshot_size = lambda: snapshot_mib << 20
+    megabytes._checkpoints.size = lambda: file_mib << 20
+    megabytes.is_cramped = lambda: is_cramped
+    megabytes._bytes_after = lambda low, high: max(0, high - low) << 20
+    return next(at for at in range(11, 99) if policy.SizePolicy.due_index(megabytes, at) <= at)
+
+
 @pytest.mark.parametrize(("stored_at", "due"), [(0, 26), (10, 26), (30, 46)])
 def test_entries_logged_while_a_keyed_snapshot_is_written_do_not_count_toward_the_next(stored_at, due, monkeypatch):
     monkeypatch.setattr(policy, "_KEPT_BYTES", 16 << 20)
-    megabytes = Mock(_settings=Settings(), _raft=Mock(snapshot_index=10), stored_at=stored_at)
-    megabytes.snapshot_size = megabytes._checkpoints.size = lambda: 100 << 20
-    megabytes._bytes_after = lambda low, high: max(0, high - low) << 20
-    assert next(at for at in range(11, 99) if policy.SizePolicy.due_index(megabytes, at) <= at) == due
+    assert keyed_snapshot_due(snapshot_mib=20, file_mib=20, stored_at=stored_at) == due
+
+
+@pytest.mark.parametrize(("file_mib", "is_cramped", "due"), [(100, False, 60), (1_000, False, 74), (1_000, True, 26)])
+def test_log_of_keyed_objects_grows_with_their_file_within_a_bound(file_mib, is_cramped, due, monkeypatch):
+    monkeypatch.setattr(policy, "_KEPT_BYTES", 16 << 20)
+    assert keyed_snapshot_due(snapshot_mib=20, file_mib=file_mib, is_cramped=is_cramped) == due
