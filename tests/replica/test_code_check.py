@@ -48,7 +48,7 @@ def test_replica_votes_but_answers_nothing_until_it_has_checked_every_object(mon
         cluster._machine = raftplug.keyed(NEW)
         monkeypatch.setattr(object_check, "_AT_STARTUP_S", 0)
         with monkeypatch.context() as paused:
-            paused.setattr("raftplug.replica.code_check.CodeCheck.deadline", lambda _: 1 << 62)
+            paused.setattr("raftplug.replica.classes.code_check.CodeCheck.deadline", lambda _: 1 << 62)
             cluster.restart("n3")
             node = cluster.nodes["n3"]
             cluster.nodes.pop("n2").stop()

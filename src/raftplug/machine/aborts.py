@@ -4,7 +4,7 @@ Such an error depends on the host, so it cannot be an ordinary outcome: a replay
 knows any outcome of an unsealed entry.  So the leader rolls the work back, and logs an *abort* before its seal.  Every
 other replica, and every replay, then fails that work without calling the application's code.
 
-`replica/abort_log.py` logs the aborts and reads them.
+`replica/classes/abort_log.py` logs the aborts and reads them.
 """
 
 from __future__ import annotations

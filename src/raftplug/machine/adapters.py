@@ -8,7 +8,7 @@ contain only plain data.
 from __future__ import annotations
 
 from functools import cache
-from typing import Any, Final, TypeVar
+from typing import Any, Final, TypeGuard, TypeVar
 
 from raftplug.errors import OutOfSpace
 
@@ -76,7 +76,7 @@ def _named(base: type, name: str) -> type:
     return type(name, (base,), {})
 
 
-def is_adapter(machine: Any) -> bool:
+def is_adapter(machine: Any) -> TypeGuard[Adapter]:
     """Return whether `machine` is an `Adapter`, without reading its attribute `__class__`, which could raise."""
     return issubclass(type(machine), Adapter)
 

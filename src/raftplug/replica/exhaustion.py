@@ -134,7 +134,7 @@ class Exhaustion:
         later = range(skipped + 1, min(self._raft.log.last_index + 1, self._skips.next, skipped + _MAX_SCOUTED))
         self._suspects = [index for index in later if self._caller_of(index) == caller]
         # The calls of a class are rolled back, so they rarely get here twice in a row.
-        is_useful = not self._applier.abilities.tracks or not self._applier.machine.aborts_calls()
+        is_useful = not self._applier.abilities.tracks or not self._applier.class_machine.aborts_calls()
         self.needs_scouting = bool(self._suspects) and self._raft.role == LEADER and is_useful
 
     def scout(self, then: Callable[[], None]) -> None:

@@ -61,7 +61,7 @@ MUTANTS = (
     ),
     Mutant(
         "ahead: a late job's abort is logged",
-        "replica/abort_log.py",
+        "replica/classes/abort_log.py",
         "AbortLog.append_found",
         " and raft.term == term",
         "",

@@ -2,7 +2,7 @@
 
 from mutants.mutant import Mutant
 
-LAST = "replica/snapshots/checkpoints.py", "Checkpoints.last"
+LAST = "replica/classes/checkpoints.py", "Checkpoints.last"
 RESUME = "replica/startup.py", "resume"
 COMPACTION, VERIFIER = "replica/snapshots/compaction.py", "replica/agreement/verifier.py"
 

@@ -50,7 +50,7 @@ MUTANTS = (
     ),
     Mutant(
         "migrate: the wait for a member never ends",
-        "replica/agreement/migration.py",
+        "replica/classes/migration.py",
         "Migration.wait",
         "now > self._ends_at",
         "False",
@@ -69,7 +69,7 @@ MUTANTS = (
     ),
     Mutant(
         "migrate: no member is waited for",
-        "replica/agreement/migration.py",
+        "replica/classes/migration.py",
         "Migration.wait",
         "now + self._wait_us",
         "now",

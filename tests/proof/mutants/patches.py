@@ -4,7 +4,7 @@ from mutants.mutant import Mutant
 
 STORE, PATCHES, HEALING = "classes/store/store.py", "classes/keyed/patches.py", "replica/agreement/resync.py"
 ROW_FILE = "classes/store/row_file.py"
-LOADING, DONOR = (PATCHES, "Patches.loading"), "replica/snapshots/patch_source.py"
+LOADING, DONOR = (PATCHES, "Patches.loading"), "replica/classes/patch_source.py"
 GROUP, DISK = "tests/replica/agreement/test_patches.py::test_", "tests/classes/keyed/test_keyed_disk.py::test_"
 
 MUTANTS = (

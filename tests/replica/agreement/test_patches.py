@@ -18,8 +18,9 @@ from raftplug.classes.store import changes
 from raftplug.classes.store.store import FILE
 from raftplug.errors import MalformedMessage
 from raftplug.replica.agreement.reports import Report
+from raftplug.replica.classes import patch_source
 from raftplug.replica.skips import SKIP
-from raftplug.replica.snapshots import patch_source, policy
+from raftplug.replica.snapshots import policy
 from raftplug.replica.snapshots.install import Stage
 from support.fleet import Fleet
 from support.world import IDS

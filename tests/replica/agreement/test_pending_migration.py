@@ -15,7 +15,7 @@ from raftplug.base.protocol import SUPPORTED
 from raftplug.errors import MachineFailed, OutcomeUnknown, QueryFailed, TransitionFailed, Unavailable
 from raftplug.machine.adapters import driven
 from raftplug.replica.agreement import early_save
-from raftplug.replica.agreement.trial import Trial
+from raftplug.replica.classes.trial import Trial
 from raftplug.replica.leader.upgrades import Upgrades
 from support.deployment import IDS, Deployment
 from support.fleet import Fleet

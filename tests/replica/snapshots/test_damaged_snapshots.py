@@ -6,10 +6,10 @@ import pytest
 
 from raftplug import Settings, Snapshot, codec, core
 from raftplug.errors import Corrupt, StateDamaged
+from raftplug.replica.classes.patch_source import PatchSource
 from raftplug.replica.damage import Damage
 from raftplug.replica.snapshots.activity import WriteActivity
 from raftplug.replica.snapshots.compaction import Compaction
-from raftplug.replica.snapshots.patch_source import PatchSource
 from raftplug.replica.snapshots.snapshots import Snapshots
 from raftplug.storage.interface import Discarded, StoredSnapshot
 from raftplug.storage.records import RecordStorage

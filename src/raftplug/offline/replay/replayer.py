@@ -55,7 +55,7 @@ class Replayer:
         self._follows_migrations = self._applier.abilities.tracks and self.code.id != STABLE
         if self._follows_migrations:
             # Reproduce the original refusals of calls while `migrate` was pending (rule Migrate in agreement.md).
-            self._applier.machine.guard_migrations()
+            self._applier.class_machine.guard_migrations()
 
     def run(self, target: int, file: IO[bytes], progress: Progress) -> Reader:
         """Replay up to the entry `target`, append a snapshot of that state to `file`, and return a reader for it.
@@ -110,7 +110,7 @@ class Replayer:
         return last
 
     def _awaits_migration(self) -> bool:
-        return self._follows_migrations and bool(self._applier.machine.awaits_migration())
+        return self._follows_migrations and bool(self._applier.class_machine.awaits_migration())
 
     def _take(self, end: int) -> list[ArchivedEntry]:
         """Read the entries for the next job.  An entry that the group has skipped gets a job of its own."""
@@ -133,7 +133,7 @@ class Replayer:
         if applier.abilities.tracks:
             applier.is_checked = applier.is_sealed and seal is not None
             applier.schemas.author = self.check.schema_author(first)
-            applier.machine.is_author = applier.schemas.author == self.code.id
+            applier.class_machine.is_author = applier.schemas.author == self.code.id
         else:
             # A checked job ends with a digest, which may read the whole state, so check only where the leader did.
             applier.is_checked = seal is not None and seal.sums.index == last and seal.sums.digest >= 0

@@ -9,7 +9,7 @@ Computing a digest may read the whole state, so optional digests are limited to 
 import logging
 from collections.abc import Callable
 from hashlib import blake2b
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 from zlib import crc32
 
 import msgpack
@@ -20,6 +20,9 @@ from raftplug.inspection.foreign import message_of, type_name
 
 if not cython.compiled:
     from raftplug.replica.apply.results import Results
+
+    if TYPE_CHECKING:
+        from raftplug.machine.optional_hooks import AnyMachine
 
 _logger = logging.getLogger("raftplug")
 _VOTE_DIGEST_BYTES: Final = 16
@@ -51,7 +54,7 @@ class Digester:
     taken: list[tuple[int, Any]] = cython.declare(list, visibility="readonly")
     problem: str | None = cython.declare(object, visibility="readonly")
     _group: Name
-    _machine: Any
+    _machine: "AnyMachine"
     _clock: Callable[[], int]
     _results: Results
     _next_optional_at: cython.longlong

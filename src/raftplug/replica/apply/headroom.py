@@ -41,6 +41,8 @@ class Headroom:
         until: the last such entry; 0 if there is none.
     """
 
+    run = staticmethod(with_more_stack)
+
     def __init__(self, pace: Pace) -> None:
         self.until = 0
         self._pace = pace

@@ -13,7 +13,7 @@ These operations are rare, so unlike `Applier`, its only user, this module is no
 
 from collections.abc import Iterator
 from itertools import chain
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from raftplug import codec
 from raftplug.base.constants import HIGHEST
@@ -25,6 +25,7 @@ from raftplug.replica.apply.guard import SNAPSHOT_ADVICE, MachineGuard
 from raftplug.storage.interface import CHECKED, PLAIN, STREAM
 
 if TYPE_CHECKING:
+    from raftplug.machine.optional_hooks import AnyMachine
     from raftplug.storage.snapshot_format import Reader
 
 
@@ -43,7 +44,7 @@ class MachineSnapshots:
         guard: converts the state machine's exceptions into errors that stop the replica.
     """
 
-    def __init__(self, group: Name, machine: Any, abilities: Abilities) -> None:
+    def __init__(self, group: Name, machine: "AnyMachine", abilities: Abilities) -> None:
         self.guard = MachineGuard(group, machine)
         self._group = group
         self._machine = machine

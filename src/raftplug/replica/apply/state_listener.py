@@ -5,7 +5,7 @@ The `raftplug_transition_state` hook gets the same events afterwards, in the eve
 """
 
 import logging
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from raftplug.base.constants import NOOP, SESSION_TRANSITION, TRANSITION
 from raftplug.base.ids import Name
@@ -16,6 +16,9 @@ from raftplug.machine.state_machine import Abilities, TransitionState
 
 if not cython.compiled:
     from raftplug.core import decode, decode_transition
+
+    if TYPE_CHECKING:
+        from raftplug.machine.optional_hooks import AnyMachine
 
 _logger = logging.getLogger("raftplug")
 
@@ -38,7 +41,7 @@ class StateListener:
 
     told: list[tuple[Any, TransitionState]] = cython.declare(list, visibility="readonly")
     _group: Name
-    _machine: Any
+    _machine: "AnyMachine"
     _abilities: Abilities
     _noop_transition: Any
 

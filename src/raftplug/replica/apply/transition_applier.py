@@ -10,7 +10,7 @@
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from raftplug.base.constants import FAILED, OK, SESSION_TRANSITION, UNDER_WAY, UNKNOWN
 from raftplug.core import _cy as cython
@@ -21,11 +21,13 @@ from raftplug.machine.apply_context import ApplyContext
 from raftplug.machine.state_machine import Abilities
 
 if not cython.compiled:
-    from raftplug.core import Sessions, as_reply, decode, decode_transition
+    from raftplug.core import SchemaApplier, Sessions, as_reply, decode, decode_transition
     from raftplug.replica.apply.guard import MachineGuard
     from raftplug.replica.apply.outcome_checksums import OutcomeChecksums
     from raftplug.replica.apply.results import Encoded, Results
-    from raftplug.replica.apply.schema_applier import SchemaApplier
+
+    if TYPE_CHECKING:
+        from raftplug.machine.optional_hooks import AnyMachine
 
 Outcome = tuple[int, Any]
 """The outcome of one entry: a code and a value.
@@ -69,7 +71,7 @@ class TransitionApplier:
 
     # The current job.
     _first: cython.longlong  # The index of its first entry.
-    _machine: Any
+    _machine: "AnyMachine"
     _apply_method: Any  # The state machine's method that applies one transition.
     _sessions: Sessions = cython.declare(object)  # As in `Applier`, it may come from the compiled or the Python core.
     _context: ApplyContext

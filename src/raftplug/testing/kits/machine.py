@@ -350,7 +350,8 @@ class _Kit:
 
     def nothing_is_shared(self) -> None:
         for replica, number, entry in self._steps():
-            spy = replica.applier.machine = _Spy(replica.machine)
+            spy: Any = _Spy(replica.machine)
+            replica.applier.machine = spy
             replica.apply([entry])
             for query in self._log.queries.get(number, []):
                 with suppress(Exception):  # An exception is just the query's response to its caller.

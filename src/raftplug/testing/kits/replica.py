@@ -59,7 +59,7 @@ class Replica:
             results=Results(),
             snapshots=MachineSnapshots,
         )
-        self.machine = self.applier.machine
+        self.machine: Any = self.applier.machine
         self.applier.start(last)
         if not last:
             self.applier.initial_snapshot()

@@ -310,7 +310,7 @@ class MonthsEnd:
     def _are_replicas_healthy(self) -> bool:
         """Return whether all replicas have the same ledger, and none has anything to say about timers."""
         replicas = self._operator.replicas
-        machines = [host.driver().applier.machine for host in replicas]
+        machines = [host.driver().machine for host in replicas]
         if any([*machine.state_notes()] or machine.ledger.late.count for machine in machines):
             return False
         return len({codec.encode([machine.digest(), machine.ledger.backlog.plain()]) for machine in machines}) == 1

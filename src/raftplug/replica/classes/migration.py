@@ -30,7 +30,7 @@ from raftplug.base.operations import Propose
 from raftplug.base.protocol import AWAITS_MIGRATIONS, DECLARES_VERSIONS
 from raftplug.errors import MalformedMessage
 from raftplug.problems import Problem
-from raftplug.replica.agreement.trial import Trial
+from raftplug.replica.classes.trial import Trial
 from raftplug.replica.environment import Context
 from raftplug.replica.leader.upgrades import Upgrades
 
@@ -75,7 +75,7 @@ class Migration:
         self._is_pending = False
         self._term = 0  # The term in which this leader began to wait for the members.
         self._ends_at = 0  # When that wait times out, in µs.
-        applier.machine.guard_migrations()
+        applier.class_machine.guard_migrations()
         upgrades.keeps_rules = self._serves_unmigrated
 
     def _serves_unmigrated(self) -> bool:
@@ -97,7 +97,7 @@ class Migration:
     def _awaits_migration(self) -> bool:
         """Ask the state machine whether `migrate` is pending.  While it is busy, return its previous answer."""
         if self._job.since is None:  # A running job may have changed the state's version only temporarily.
-            self._is_pending = self._applier.machine.awaits_migration()
+            self._is_pending = self._applier.class_machine.awaits_migration()
         return self._is_pending
 
     def is_pending(self) -> bool:
@@ -116,7 +116,7 @@ class Migration:
         """
         if not self._has_advised and self._job.since is None:
             self._has_advised = True
-            if advice := self._applier.machine.migration_advice():
+            if advice := self._applier.class_machine.migration_advice():
                 _logger.warning("group %s: %s", self._group, advice)
 
     def has_failed(self) -> bool:
@@ -146,7 +146,7 @@ class Migration:
         would refuse it when applying it.  After a rollback, the old code could not reproduce that refusal.
         """
         try:
-            if not self._applier.machine.is_call(codec.decode(proposal.transition)):
+            if not self._applier.class_machine.is_call(codec.decode(proposal.transition)):
                 return None
         except MalformedMessage:
             return None

@@ -19,9 +19,9 @@ from raftplug.base.ids import Id
 from raftplug.errors import StateDamaged
 from raftplug.inspection.foreign import described
 from raftplug.replica.apply.applier import Applier
+from raftplug.replica.classes.checkpoints import Checkpoints, split_note
 from raftplug.replica.environment import Context
 from raftplug.replica.skips import SKIP, decisions_in
-from raftplug.replica.snapshots.checkpoints import Checkpoints, split_note
 from raftplug.replica.snapshots.compaction import Compaction
 from raftplug.replica.snapshots.snapshot_steps import SnapshotSteps
 from raftplug.replica.snapshots.snapshots import Patch, Snapshots
@@ -114,7 +114,7 @@ class PatchSource:
         if not patch.is_waiting():
             return
         try:
-            changes = self._applier.machine.patches.make(patch.since, patch.verifies)
+            changes = self._applier.keyed.patches.make(patch.since, patch.verifies)
         except Exception as error:
             self._give_up(patch, error)
             return

@@ -28,18 +28,13 @@ from raftplug.errors import MalformedMessage, Unavailable
 from raftplug.machine.fingerprint import Code
 from raftplug.replica.apply.applier import Applier
 from raftplug.replica.environment import Context
+from raftplug.replica.snapshots.install import SHARED_FIELDS
 from raftplug.runtime.threads import run_here
 from raftplug.storage.interface import STREAM, StoredSnapshot
 from raftplug.storage.snapshot_format import Reader, contents
 
 if TYPE_CHECKING:
     from raftplug.classes.store.row_file import Batch
-
-SHARED_FIELDS: Final = 5
-"""The number of leading fields in a checkpoint's agreement data that a snapshot also has.
-
-The remaining fields are valid only for the code that wrote the checkpoint.
-"""
 
 _NOTE: Final = Struct("<QQI8s")  # The header of a checkpoint's note: index, term, log checksum, and code id.
 # The delay from an entry to its checkpoint.  This bounds the replay time, however expensive the entries are.
@@ -132,7 +127,7 @@ class Checkpoints:
         """
         if not self.are_kept:
             return None
-        found = self._applier.machine.last_checkpoint()
+        found = self._applier.keyed.last_checkpoint()
         if found is None:
             return None
         note, state = found
@@ -140,7 +135,7 @@ class Checkpoints:
             return None
         index, term, checksum, code = _NOTE.unpack_from(note)
         # At the snapshot's own index, a checkpoint helps only a running replica, whose file is in use.
-        if index < self._raft.snapshot_index + (not self._applier.machine.store.file.is_in_use):
+        if index < self._raft.snapshot_index + (not self._applier.keyed.store.file.is_in_use):
             return None
         if self._raft.log.checksum_at(index) != checksum:
             return None  # The state machine's file is separate from the log, and was built from different entries.
@@ -170,9 +165,9 @@ class Checkpoints:
             return NEVER
         is_saved = applied == self.index or applied <= self._raft.snapshot_index
         # A requested vacuum (a rewrite of the file) runs after a checkpoint, so it needs one even if nothing changed.
-        if is_saved and not self._applier.machine.store.file.vacuum.is_requested():
+        if is_saved and not self._applier.keyed.store.file.vacuum.is_requested():
             return applied + 1
-        if self._is_delay_over or self._applier.machine.store.needs_batch():
+        if self._is_delay_over or self._applier.keyed.store.needs_batch():
             return applied
         if self.due == NEVER:
             self.due = self._raft.now + self._delay_us
@@ -181,7 +176,7 @@ class Checkpoints:
 
     def size(self) -> int:
         """Return the size of the last checkpoint in bytes, which is an upper bound for a snapshot of the same state."""
-        return int(self._applier.machine.store.file.size + self._note_bytes)
+        return int(self._applier.keyed.store.file.size + self._note_bytes)
 
     def hurry(self) -> None:
         """Skip the delay before the next checkpoint."""
@@ -202,7 +197,7 @@ class Checkpoints:
 
         If so, the state machine's `prepare_to_save` should first process them, a few at a time.
         """
-        return self.are_kept and bool(self._applier.machine.needs_preparation())
+        return self.are_kept and bool(self._applier.keyed.needs_preparation())
 
     def job(self, index: int, is_final: bool = False) -> Callable[[], None]:
         """Return a function that begins a checkpoint of the current state, which is the state at `index`.
@@ -230,10 +225,10 @@ class Checkpoints:
             else:
                 sessions = applier.sessions.snapshot()
                 note = b"".join([head, *contents(configuration.plain(), sessions, STREAM, (), agreement)])
-                applier.machine.begin_checkpoint(index, term, note)
+                applier.keyed.begin_checkpoint(index, term, note)
                 self._note_bytes = len(note)
             if is_final:
-                applier.machine.store.finish_batch()
+                applier.keyed.store.finish_batch()
                 self.index = self.final = index
 
         return save
@@ -243,7 +238,7 @@ class Checkpoints:
 
         `index` is the log index of the frozen state.
         """
-        batch = self._applier.machine.store.frozen if self.are_kept else None
+        batch = self._applier.keyed.store.frozen if self.are_kept else None
         if batch is None:
             return
         environment = self._context.environment
@@ -276,5 +271,5 @@ class Checkpoints:
         self._delay_us = _next_delay_us(took_us, self._note_bytes)
         if unfinished.batch.is_durable():
             self.index = unfinished.applied
-        finish_batch: Callable[[], None] = self._applier.machine.store.finish_batch
+        finish_batch: Callable[[], None] = self._applier.keyed.store.finish_batch
         return finish_batch

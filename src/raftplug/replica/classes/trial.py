@@ -66,7 +66,7 @@ class Trial:
         self.awaited_index = NEVER
         self._tried_index = self._applier.applied
         at = self._next_entry()
-        self._job.run(lambda: self._applier.machine.try_migration(at), lambda failure: self._end(failure, now))
+        self._job.run(lambda: self._applier.class_machine.try_migration(at), lambda failure: self._end(failure, now))
 
     def _next_entry(self) -> ApplyContext:
         """Return the `ApplyContext` (index, time, version and limits) that `migrate` would see if it ran right now.

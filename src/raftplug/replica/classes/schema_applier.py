@@ -15,7 +15,7 @@ effect.  That happens in one of two ways:
 The stored format calls a schema a *shape*.  Other state machines have no schema, and nothing here affects them.
 """
 
-from typing import Any, Final
+from typing import TYPE_CHECKING, Final
 
 from raftplug.core import _cy as cython
 from raftplug.machine.apply_context import ApplyContext
@@ -23,6 +23,9 @@ from raftplug.machine.apply_context import ApplyContext
 if not cython.compiled:
     from raftplug.replica.apply.guard import MachineGuard
     from raftplug.replica.apply.outcome_checksums import OutcomeChecksums
+
+    if TYPE_CHECKING:
+        from raftplug.replica.classes.interface import ClassMachine
 
 _ANY_AUTHOR: Final = b""
 _OWN_SCHEMA: Final = b""  # Passed instead of a logged schema, to apply the schema of this replica's code.
@@ -58,12 +61,14 @@ class SchemaApplier:
     is_own_missing: bool = cython.declare(cython.bint, visibility="readonly")
     calls_need_own: bool = cython.declare(cython.bint, visibility="readonly")
     first_index: int = cython.declare(cython.longlong, visibility="public")
-    _machine: Any
+    _machine: "ClassMachine"
     _guard: MachineGuard
     _checksums: OutcomeChecksums
     _max_bytes: int
 
-    def __init__(self, *, machine: Any, guard: MachineGuard, checksums: OutcomeChecksums, max_bytes: int) -> None:
+    def __init__(
+        self, *, machine: "ClassMachine", guard: MachineGuard, checksums: OutcomeChecksums, max_bytes: int
+    ) -> None:
         self.code = _NO_CODE_ID
         self.author = _ANY_AUTHOR
         self.own = None

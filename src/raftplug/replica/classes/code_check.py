@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from raftplug.base.constants import LEADER, NEVER
 from raftplug.base.statuses import Status
@@ -20,6 +20,7 @@ from raftplug.replica.leader.stuck import heard
 
 if TYPE_CHECKING:
     from raftplug.core import MachineJob
+    from raftplug.replica.classes.interface import KeyedObjects
 
 _logger = logging.getLogger("raftplug")
 _REPORT_US: Final = 10_000_000
@@ -32,7 +33,7 @@ class CodeCheck:
     """
 
     def __init__(
-        self, context: Context, machine: Any, job: MachineJob, reject: Callable[[MachineFailed], None]
+        self, context: Context, machine: KeyedObjects, job: MachineJob, reject: Callable[[MachineFailed], None]
     ) -> None:
         self._reject = reject
         self._context = context
