@@ -8,6 +8,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+from raftplug_kv import KV
 
 from raftplug import Client, Node
 from raftplug.errors import InvalidArgument, Unavailable
@@ -15,6 +16,7 @@ from support.children import in_child
 from support.cores import other_core_is_slow
 from support.ports import free_ports
 from support.processes import story
+from support.pushes import after_a_push
 from support.servers import valkey_server as valkey_server
 from support.waiting import PATIENCE_S
 
@@ -74,6 +76,23 @@ def use_client(kind, url, data_dir):
 @pytest.mark.every_commit
 def test_a_client_works_in_children_and_grandchildren(core, valkey_server, tmp_path, kind):
     story(core, use_client, kind, valkey_server.url, tmp_path / "n1")
+
+
+def fork_between_pushes(url, data_dir):
+    with node_of(url, data_dir, "kv"), Client(url) as client:
+        poll, query = after_a_push(client, client)
+
+        def next_value():
+            _, found = poll(query, None).result(PATIENCE_S / 4)
+            assert [row[1] for row, _ in found["events"]] == [b"from the child"]
+
+        assert not (said := in_child(lambda: (KV(client).put(b"a", b"from the child"), next_value()))), said
+        next_value()
+
+
+@other_core_is_slow
+def test_a_watch_goes_on_in_both_processes_after_a_fork_between_two_pushes(core, valkey_server, tmp_path):
+    story(core, fork_between_pushes, valkey_server.url, tmp_path / "n1")
 
 
 def connect_without_imports(url):

@@ -6,6 +6,7 @@ import sqlite3
 import subprocess
 import sys
 import tomllib
+from itertools import islice
 from pkgutil import resolve_name
 
 import pytest
@@ -193,6 +194,17 @@ def test_span_of_an_async_request_ends_only_when_its_result_arrives(traces):
         client.propose(["store", 1, 1])
         waiting.result()
         assert len(traces.take(cluster)) == 2
+
+
+def test_each_result_of_a_watch_has_a_span_even_if_it_was_pushed(traces):
+    with VirtualCluster(Vault) as cluster:
+        vault = raftplug.proxy(Vault, cluster.client)
+        seen = cluster.spawn(list, islice(raftplug.watch(vault.find, 1), 4))
+        for value in range(3):
+            cluster.sleep(0.03)
+            vault.store(1, value)
+        assert seen.result() == [None, 0, 1, 2]
+        assert traces.names(cluster).count("find") == 4
 
 
 @pytest.mark.slow

@@ -4,6 +4,6 @@ follower.py keeps a copy current and tracks its age, base.py is the API for call
 """
 
 from raftplug.kit.mirror.base import Mirror, read_only
-from raftplug.kit.mirror.follower import Source
+from raftplug.kit.mirror.follower import Source, WatchSource
 
-__all__ = ["Mirror", "Source", "read_only"]
+__all__ = ["Mirror", "Source", "WatchSource", "read_only"]

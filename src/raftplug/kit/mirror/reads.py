@@ -17,6 +17,7 @@ from raftplug.classes.tracking.current import MIRRORED
 from raftplug.core import Future
 from raftplug.errors import QueryFailed, TooLarge, Unavailable, UpgradePending
 from raftplug.kit.mirror.base import Mirror
+from raftplug.kit.mirror.follower import WatchSource
 from raftplug.typed.exceptions import as_declared
 
 R = TypeVar("R")
@@ -30,7 +31,7 @@ class _Result(NamedTuple):
     value: Any
 
 
-class _Read:
+class _Read(WatchSource[_Result]):
     """The `Source` of a read method's result."""
 
     def __init__(self, method: Any, args: tuple[Any, ...], max_bytes: int) -> None:
@@ -44,19 +45,18 @@ class _Read:
     def fetch(self, client: Any, copy: _Result | None, timeout: float) -> _Result:
         copy = copy or _Result(b"", None)
         try:
-            answer = client.read(
-                self._addressed({WAIT: [self._request, copy.digest]}), timeout=timeout, **self._options
-            )
+            answer = client.read(self.query(copy), timeout=timeout, **self._options)
         except QueryFailed as error:
             if error.kind == UpgradePending.__name__:
                 raise Unavailable(error.message) from None
             raise as_declared(error, self._types) from None
         return copy if answer is None else self.advance(client, copy, answer, timeout)
 
+    def query(self, copy: _Result) -> Any:
+        return self._addressed({WAIT: [self._request, copy.digest]})
+
     def wait(self, client: Any, copy: _Result, timeout: float) -> Future:
-        future: Future = client.wait_async(
-            self._addressed({WAIT: [self._request, copy.digest]}), timeout=timeout, **self._options
-        )
+        future: Future = client.wait_async(self.query(copy), timeout=timeout, **self._options)
         return future
 
     def advance(self, client: Any, copy: _Result, answer: Any, timeout: float) -> _Result:

@@ -6,6 +6,7 @@ import random
 from typing import Any
 
 from raftplug import codec
+from raftplug.client.series import Series
 from raftplug.client.waiting import LAST
 from raftplug.client.watch import Watch
 from raftplug.core import Future
@@ -20,7 +21,10 @@ _HOUR_MS = 3_600_000
 
 
 class Watcher(GroupClient):
-    """A client that checks that its watch delivers each event once, in revision order, and no dropped event."""
+    """A client that checks that its watch delivers each event once, in revision order, and no dropped event.
+
+    Its queries form a `Series`, so nodes push some of the answers.
+    """
 
     def __init__(self, world: World, number: int) -> None:
         self._alarms = [0]  # The ids of the alarms that this client has recently tried to set.
@@ -46,6 +50,8 @@ class Watcher(GroupClient):
 
     def _start(self) -> None:
         super()._start()
+        self._is_fresh = self.world.random.random() < 0.5
+        self._series = Series(self._is_fresh)
         self.world.after(self.world.random.randint(1, 100) * MS, self._ask, self._incarnations)
 
     def _ask(self, incarnation: int) -> None:
@@ -56,7 +62,13 @@ class Watcher(GroupClient):
         if (world.quiet or world.idle) and self.seen >= len(world.timeline.events):
             world.after(50 * MS, self._ask, incarnation)
             return
-        self._asked, known, future = self.seen, world.timeline.known, Future()
+        # Unless the series is fresh, only its first query is linearizable.
+        self._asked, known = self.seen, world.timeline.known if self._is_fresh else 0
+        query = codec.encode({"cursor": self._asked})
+        deadline = world.now + world.random.choice((0, 100, 1_000, 6_000, 6_000)) * MS
+        resumed = self._series.resume(query, deadline)
+        poll = resumed or self._series.begin(query, deadline)
+        future = poll.future
 
         def ended(_: Future) -> None:
             if incarnation == self._incarnations:
@@ -67,10 +79,10 @@ class Watcher(GroupClient):
                     world.raise_soon(violation)
 
         future.add_done_callback(ended)
-        deadline = world.now + world.random.choice((0, 100, 1_000, 6_000)) * MS
         self.deadlines.add("a watch", future, deadline + LAST * self.loop.patience_us)
-        self.loop.wait(codec.encode({"cursor": self._asked}), future, deadline)
-        self.turn()
+        if resumed is None:
+            self.loop.wait(query, future, deadline, poll)
+            self.turn()
 
     def _look(self, answer: Future, known: int) -> None:
         """Check the events in a response.  `known` is a revision that some caller knew of before the query was sent."""
