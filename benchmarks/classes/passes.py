@@ -23,12 +23,12 @@ import click
 
 import raftplug
 from raftplug import core
-from raftplug.client.backup import Writer
 from raftplug.machine.adapters import attached
 from raftplug.machine.apply_context import ApplyContext, Tick
 from raftplug.offline.rehearsal.replica import groups_in
 from raftplug.offline.rehearsal.steps import rehearse
 from raftplug.storage import snapshot_format
+from raftplug.storage.backup_format import Writer
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from common.figures import write

@@ -22,11 +22,12 @@ from raftplug.base.ids import names_digest
 from raftplug.base.settings import Settings
 from raftplug.cli.commands.backup.copying import _await_leader
 from raftplug.client.admin import Admin
-from raftplug.client.backup import Archive, Backup, Writer
-from raftplug.client.backup import verified as groups_in
+from raftplug.client.backup import Archive
 from raftplug.client.groups import served_groups
 from raftplug.errors import Unavailable
 from raftplug.offline.restore import restore
+from raftplug.storage.backup_format import Backup, Writer
+from raftplug.storage.backup_format import verified as groups_in
 from raftplug.storage.disk import DirectoryStorage
 from raftplug.storage.records import MemoryStorage
 from raftplug.storage.snapshot_format import Reader

@@ -16,11 +16,11 @@ from raftplug import Client, Settings
 from raftplug.base.protocol import SUPPORTED
 from raftplug.cli.commands.backup import copying
 from raftplug.client import cut
-from raftplug.client.backup import missing_cut, verified
 from raftplug.errors import RaftplugError
 from raftplug.offline.points import shown_time
 from raftplug.offline.restore import restore
 from raftplug.replica.snapshots import cuts
+from raftplug.storage.backup_format import missing_cut, verified
 from raftplug.wire.cut import LEASE_MS, Step
 from support.deployment import IDS, Deployment, Ledger
 from support.processes import invoke, succeeded

@@ -9,8 +9,8 @@ import pytest
 
 from raftplug import Settings
 from raftplug.base.ids import group_number
-from raftplug.client.backup import verified
 from raftplug.node.registry import group_list, initial_members
+from raftplug.storage.backup_format import verified
 from support.deployment import Deployment, Ledger
 from support.processes import invoke, refused, succeeded
 

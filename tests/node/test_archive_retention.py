@@ -13,11 +13,11 @@ from click.testing import CliRunner
 
 from raftplug import Settings
 from raftplug.cli import main
-from raftplug.client.backup import Backup
 from raftplug.errors import InvalidArgument
 from raftplug.offline.recovery import recover
 from raftplug.storage.archive.files import Source, read_file, write_file
 from raftplug.storage.archive.reader import ArchiveReader
+from raftplug.storage.backup_format import Backup
 from support.deployment import Deployment
 from support.processes import invoke, refused, succeeded
 from support.replays import back_up, restore

@@ -10,10 +10,10 @@ import pytest
 import raftplug
 from raftplug import Settings
 from raftplug.cli.commands.status import headline
-from raftplug.client.backup import verified
 from raftplug.errors import Unavailable
 from raftplug.kit.probes import unready
 from raftplug.replica.leader import full_disk
+from raftplug.storage.backup_format import verified
 from support.blobs import Blob, MeasuredBlob
 from support.deployment import IDS, Deployment
 from support.file_jobs import seeded_file_jobs

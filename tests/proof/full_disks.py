@@ -27,8 +27,8 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
 from raftplug import Settings
-from raftplug.client.backup import verified
 from raftplug.errors import DiskFull, RaftplugError, Unavailable
+from raftplug.storage.backup_format import verified
 from support import seeded
 from support.blobs import Blob, MeasuredBlob
 from support.bursts import volume_bytes, write_burst

@@ -6,9 +6,9 @@ from pathlib import Path
 from typing import Any
 
 from raftplug import codec, core
-from raftplug.client.backup import Writer
 from raftplug.core import Sessions
 from raftplug.storage import snapshot_format
+from raftplug.storage.backup_format import Writer
 from raftplug.storage.interface import StoredSnapshot
 from raftplug.storage.snapshot_format import PLAIN, SnapshotBuilder
 

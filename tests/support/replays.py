@@ -18,7 +18,7 @@ from support.notices import no_timed_notices
 def back_up(deployment, file, groups="a"):
     """Make a backup that is dated by the virtual clock, and return each group's index in it."""
     wall = SimpleNamespace(time_ns=lambda: deployment.clock.wall_ms() * 10**6)
-    module = importlib.import_module("raftplug.client.backup")
+    module = importlib.import_module("raftplug.storage.backup_format")
     with mock.patch.object(module, "time", wall), Archive(file, len(groups)) as archive:
         return {group: deployment.client(group).backup(archive)["index"] for group in groups}
 

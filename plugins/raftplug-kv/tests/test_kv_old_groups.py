@@ -12,9 +12,9 @@ from raftplug_kv.errors import Unsupported
 
 from raftplug import Client, Node, was_executed
 from raftplug.cli import main
-from raftplug.client.backup import Backup
 from raftplug.errors import InvalidArgument
 from raftplug.offline.rehearsal.replica import recorded
+from raftplug.storage.backup_format import Backup
 from raftplug.testing import VirtualCluster
 from raftplug.wire.description import MachineName
 from support.waiting import wait_until

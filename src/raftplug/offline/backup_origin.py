@@ -11,8 +11,8 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from raftplug import core
-from raftplug.client.backup import Backup
 from raftplug.storage.archive.reader import ArchiveError, ArchiveReader
+from raftplug.storage.backup_format import Backup
 
 
 def clusters_of(backups: Sequence[Backup], archive: ArchiveReader) -> dict[Backup, bytes]:

@@ -15,11 +15,11 @@ from raftplug import codec, core
 from raftplug.base.constants import SESSION_TRANSITION, TRANSITION
 from raftplug.classes import calls
 from raftplug.cli import main, output
-from raftplug.client.backup import Writer
 from raftplug.offline.points import shown_time
 from raftplug.storage import snapshot_format
 from raftplug.storage.archive.files import Contents, Source, write_file
 from raftplug.storage.archive.reader import ArchiveReader
+from raftplug.storage.backup_format import Writer
 from raftplug.storage.log_blocks import split_block
 from support.processes import invoke, succeeded
 

@@ -12,10 +12,10 @@ import click
 
 from raftplug.base.ids import Id
 from raftplug.cli import options, output
-from raftplug.client.backup import seekable, verified
 from raftplug.errors import InvalidArgument
 from raftplug.offline.backup_origin import checksum_at, clusters_of
 from raftplug.storage.archive.reader import ArchiveReader
+from raftplug.storage.backup_format import seekable, verified
 from raftplug.storage.filesystem import os_errors
 from raftplug.storage.interface import StoredSnapshot
 

@@ -18,8 +18,8 @@ from raftplug.inspection.foreign import described
 from raftplug.offline.points import shown_time
 
 if TYPE_CHECKING:
-    from raftplug.client.backup import Backup
     from raftplug.storage.archive.reader import ArchiveReader
+    from raftplug.storage.backup_format import Backup
     from raftplug.storage.interface import Storage
 
 _ENTRIES_PER_UPDATE: Final = 10_000  # Entries between updates of the progress bar.
@@ -133,7 +133,7 @@ def _of_archived_group(
 
 
 def _of_backup(path: str) -> dict[str, Any]:
-    from raftplug.client.backup import UnknownVersion, missing_cut, verified
+    from raftplug.storage.backup_format import UnknownVersion, missing_cut, verified
 
     name = "<stdin>" if path == "-" else path
     unchecked: list[str] = []

@@ -10,11 +10,11 @@ from raftplug.base.ids import listed
 from raftplug.classes import calls
 from raftplug.classes.keyed.inspected import InspectedMachine
 from raftplug.classes.machine import ReplicatedMachine
-from raftplug.client.backup import Backup, File, chosen_groups
 from raftplug.errors import InvalidArgument
 from raftplug.inspection.foreign import short
 from raftplug.machine.adapters import subject_of
 from raftplug.offline.rehearsal.replica import LocalReplica, Machine, explained, groups_in, recorded
+from raftplug.storage.backup_format import Backup, File, chosen_groups
 
 T = TypeVar("T")
 

@@ -18,7 +18,6 @@ from raftplug.classes.keyed.inspected import InspectedMachine
 from raftplug.classes.machine import ReplicatedMachine
 from raftplug.classes.stored.values import Body
 from raftplug.classes.stored_groups.contents import Contents, StoredObject, object_in_plain_data
-from raftplug.client.backup import Backup, Progress
 from raftplug.errors import InvalidTransition, MachineFailed, RaftplugError
 from raftplug.machine.adapters import MigrationFailed, subject_of
 from raftplug.offline.rehearsal.examples import EnumDecoder, Examples, with_timers, without_secrets
@@ -27,6 +26,7 @@ from raftplug.offline.rehearsal.plan import Change, Plan
 from raftplug.offline.rehearsal.replica import LocalReplica, Machine, explained, recorded
 from raftplug.offline.rehearsal.timers import MethodTimers, TimerTotals
 from raftplug.offline.rehearsal.unchecked import renamed_parameters, unannotated_in, unstored_in
+from raftplug.storage.backup_format import Backup, Progress
 from raftplug.storage.interface import PLAIN
 from raftplug.storage.snapshot_format import Reader
 from raftplug.wire.description import MachineName

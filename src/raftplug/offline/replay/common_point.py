@@ -25,12 +25,12 @@ from operator import attrgetter, itemgetter
 from typing import Final, NamedTuple
 
 from raftplug.base.constants import NEVER, SESSION_TRANSITION, TRANSITION
-from raftplug.client.backup import missing_cut
 from raftplug.offline.backup_origin import checksum_at
 from raftplug.offline.replay.span import Span
 from raftplug.storage.archive.ends import Ends
 from raftplug.storage.archive.files import ArchiveFile, Source, Stamp, read_file, writer_of
 from raftplug.storage.archive.reader import ArchiveError, ArchiveReader
+from raftplug.storage.backup_format import missing_cut
 
 _MAX_ROUNDS: Final = 1_000
 _CACHED_FILES: Final = 32  # For each node and group.  A binary search over a year of files reads about twenty.

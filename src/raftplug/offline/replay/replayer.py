@@ -8,7 +8,6 @@ from typing import IO, Final
 
 from raftplug.base.constants import JOB_ENTRIES, NEVER, TICK
 from raftplug.base.protocol import Protocol
-from raftplug.client.backup import Progress
 from raftplug.errors import MachineFailed
 from raftplug.machine.fingerprint import STABLE, Code, identity_of
 from raftplug.offline.rehearsal.replica import LocalReplica, explained, write_snapshot
@@ -19,6 +18,7 @@ from raftplug.replica.apply.replay import entries_named
 from raftplug.replica.apply.results import is_exhausted
 from raftplug.storage import snapshot_format
 from raftplug.storage.archive.reader import ArchivedEntry, ArchiveError
+from raftplug.storage.backup_format import Progress
 from raftplug.storage.snapshot_format import Reader
 
 _JOB_BYTES: Final = 1 << 20

@@ -17,7 +17,6 @@ import msgpack
 from raftplug import core
 from raftplug.base.constants import CONFIGURATION, NOOP, SEAL, SESSION_TRANSITION, TRANSITION
 from raftplug.base.protocol import FENCES
-from raftplug.client.backup import Backup, Progress
 from raftplug.errors import InvalidArgument, MalformedMessage
 from raftplug.machine.aborts import Abort, aborts_in
 from raftplug.offline.points import Point, microseconds, shown_time
@@ -25,6 +24,7 @@ from raftplug.replica.agreement.entries import Act, Seal
 from raftplug.replica.skips import SKIP, cause_in, decision_in
 from raftplug.storage.archive.files import folder_name
 from raftplug.storage.archive.reader import ArchivedEntry, ArchiveError, ArchiveReader
+from raftplug.storage.backup_format import Backup, Progress
 from raftplug.storage.interface import StoredSnapshot
 
 _PROGRESS_ENTRIES = 4_096

@@ -179,7 +179,7 @@ def _show_records(file: str, outcomes: dict[str, bool], as_json: bool) -> None:
 
 def _record_file(cluster: ManyGroups, file: str) -> dict[str, bool]:
     """Verify an existing backup file, and ask each group in it to record the backup."""
-    from raftplug.client.backup import STALE, verified
+    from raftplug.storage.backup_format import STALE, verified
     from raftplug.storage.filesystem import os_errors
 
     with os_errors(file, "read"), click.open_file(file, "rb") as stream:

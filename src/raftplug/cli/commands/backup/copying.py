@@ -15,10 +15,11 @@ from raftplug.cli.many_groups import ManyGroups
 from raftplug.errors import InvalidArgument, PermissionDenied, Unavailable
 
 if TYPE_CHECKING:
-    from raftplug.client.backup import Archive, File
+    from raftplug.client.backup import Archive
     from raftplug.client.client import Client
     from raftplug.client.cut import ConsistentCut, Route
     from raftplug.client.groups import Placement
+    from raftplug.storage.backup_format import File
 
 _QUIET_S: Final = 3.0  # Wait this long for a leader before saying so; longer than an ordinary election.
 _WITHOUT_LEADER: Final = "see `raftplug status`, or use --stale to back up from a node that is still running"
@@ -50,7 +51,7 @@ class Copying:
     def __init__(
         self, cluster: ManyGroups, groups: list[str], id: Id | None, stale: bool, placement: Placement
     ) -> None:
-        from raftplug.client.backup import STALE
+        from raftplug.storage.backup_format import STALE
 
         self.no_cut = STALE if stale else ""
         self._cluster = cluster

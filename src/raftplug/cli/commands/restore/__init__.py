@@ -22,7 +22,7 @@ from raftplug.errors import InvalidArgument
 from raftplug.offline.points import microseconds, parse_point, shown_time
 
 if TYPE_CHECKING:
-    from raftplug.client.backup import Backup
+    from raftplug.storage.backup_format import Backup
 
 
 def _machines_by_group(ctx: click.Context, parameter: click.Parameter, values: tuple[str, ...]) -> dict[str, str]:
@@ -227,7 +227,7 @@ def command(
 
 def _check_backups(only: Collection[str], backups: Sequence[Backup]) -> None:
     """Refuse backups that lack a configured group, and warn if they are not at one consistent cut."""
-    from raftplug.client.backup import missing_cut
+    from raftplug.storage.backup_format import missing_cut
 
     _require_configured_groups(only, backups)
     if len(backups) > 1 and (no_cut := missing_cut(backups)):
