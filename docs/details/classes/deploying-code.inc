@@ -24,8 +24,10 @@ commit in these cases, and a note in `raftplug status` then says why:
 
 - The group has a witness.
 - A voter is shut down, has been down since the last election, or runs 0.10.0.
+- Another voter has `strict_outcomes` off.
 - The members run different code.
 - The leader's disk space is short.
+- The leader has no intact snapshot, which it needs to undo a write that is not committed.
 - A hook listens for `raftplug_transition_state`.
 
 ### A write that is executed but not committed

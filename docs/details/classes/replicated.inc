@@ -103,6 +103,12 @@ The check can reject harmless code in these modules:
 | Methods are matched by name. So `self.items.get(key)` leads to the `get` of any class that your code uses, such as a settings class that reads the environment. | Mark that method `@raftplug.unchecked`, if no replicated method calls it. |
 | A dataclass or an Enum has a `cached_property`. | Use `@property`. `@raftplug.unchecked` does not help. |
 
+### Data of a class that is now rejected
+
+A release may reject a class that an earlier release ran. Stop its nodes with SIGTERM before you correct it, because a
+node that was killed needs the unchanged code to replay its log. So does a [restore from an archive](../archive.md).
+With `RAFTPLUG_ACCEPT_REFUSED_CODE=1`, both run that code once more. A new group never does.
+
 ### Decimal rounding
 
 Each call starts without context variables, so `Decimal` arithmetic follows `decimal.DefaultContext`. For different

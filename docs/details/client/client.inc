@@ -2,7 +2,7 @@
 
 | [`was_executed`](#raftplugwas_executed) | usual errors |
 |---|---|
-| `False` | `Unavailable`, `NotLeader`, `Overloaded`, `QuotaExceeded`, invalid input, `TransitionFailed` of the kind `EntrySkipped` or `UpgradePending` |
+| `False` | `Unavailable`, `NotLeader`, `Overloaded`, `QuotaExceeded`, `IdempotencyConflict`, `NameAlreadyClaimed`, `ReadOnlyState`, invalid input, `TransitionFailed` of the kind `EntrySkipped`, `TimersOverdue` or `UpgradePending` |
 | `True` | any other `TransitionFailed`, your class's own exceptions, a result that is too large or cannot be decoded |
 | `None` | `OutcomeUnknown`, `Unconfirmed`, exceptions that are not from raftplug |
 

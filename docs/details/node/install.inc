@@ -22,4 +22,5 @@ full disk, or slow writes to prevent one.
 | SMB | cannot hold a data directory |
 
 The paths of raftplug's directories may contain symbolic links.
-[Contributing](../internals/CONTRIBUTING.md#tests-on-other-hosts-and-platforms) lists exactly what is tested on each platform.
+[Contributing](../internals/CONTRIBUTING.md#tests-on-other-hosts-and-platforms) lists exactly what is tested on each
+platform.

@@ -56,7 +56,7 @@ value may have been stored by older code than the code that receives it:
 | renamed an Enum member | the member's old name |
 
 To receive the renamed class or Enum member instead,
-[keep its stored name](../migrations.md#rename-or-remove-something).
+[keep its stored name](classes.md#changes-to-types-fields-and-timers).
 
 A worker may also run older code than the nodes. If a message needs a class or an Enum member that the nodes have but
 the worker lacks, reading `message.body` raises an exception. Do not acknowledge that message. When its lease expires,

@@ -60,8 +60,8 @@ failed after a part had run. Inside a transaction, the result says only whether 
 until the commit.
 
 - Once a transaction has been rolled back, as by `OR ROLLBACK`, statements and `commit` raise `TransactionEnded` until
-  you call `rollback`. But if `commit` has raised that error, the next statement begins a new transaction. After any
-  other failed commit, writes raise it until you roll back.
+  you call `rollback`. But if `commit` has raised that error, the next statement begins a new transaction. After an
+  `IntegrityError` from `commit`, writes raise `TransactionEnded` until you roll back.
 - Outside a transaction, a failed statement is undone even with `OR FAIL`.
 - If a transaction's first statement times out in an outage, it can block other writers for 10 s afterwards, so keep
   their `timeout` above that.
@@ -114,7 +114,7 @@ need either.
 These rules apply to [user-defined functions](../sqlite.md#user-defined-functions):
 
 - The `steps` limit cannot interrupt a running call.
-- Each write takes [two commits](../deploying-code.md#code-that-is-not-deterministic), so that a function whose result
+- Each write takes [two commits](../deploying-code.md#the-second-commit), so that a function whose result
   depends on the host cannot undo a committed row.
 - An exception fails the statement, even `ZoneInfoNotFoundError`, or the `OSError` for a timestamp out of range. An
   `ImportError` or any other operating system error stops the replica instead.
