@@ -82,3 +82,6 @@ backup whose upload failed is kept as `not-uploaded.backup` until an upload succ
 Once the script has `KEEP` backups, it also prunes an archive directory that it can access: it deletes the entries
 before the oldest of them. It does not know about backups on other hosts. So if several hosts run the script and share
 an archive, they must all keep their backups equally long.
+
+With the files in `deploy/`, the nodes keep their archive for 21 days. That covers all seven backups, even after backups
+have failed for two weeks.

@@ -56,6 +56,8 @@ A quoted URL or key is an error. So is a `data_dir` or `archive_dir` that contai
 `$NAME`, since that directory may be outside your volume. If a node has already run with such a path, stop it, move the
 directory to the intended path, and correct the value.
 
+Only `RAFTPLUG_MACHINE_OPTIONS` is split into words as in a shell, so that quotes there can enclose a value with spaces.
+
 ### What a client reads from the environment
 
 The client's [arguments](client.md#raftplugclient) override environment variables, which override the file.
