@@ -9,7 +9,7 @@ end the restore early.** The command prints that entry's time. It refuses the re
 future, or if one of the next 10,000 entries is a write from before your point. Select the point by log index then.
 
 A crash loses the timestamps of the entries that the node had not archived yet. If no other node has them, those entries
-get the time of the restart.
+get the time of the restart. To restore to a point among them, select it by log index.
 
 ### Missing or compressed archive files
 

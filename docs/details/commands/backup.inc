@@ -11,7 +11,8 @@
 `TMPDIR`.
 
 The warning `no consistent cut` means that the groups were [copied one after another](#raftplug-backup). Separate
-backups of several groups form no cut either.
+backups of several groups form no cut either. With a cut, an [outbox message](../side-effects.md) that a worker moves
+between groups is restored in the outbox, at its destination, or in both.
 
 ### Record a streamed backup
 
@@ -23,6 +24,9 @@ backups of several groups form no cut either.
 
 If production uses [TCP](../tcp.md), give the drill a separate address as well: add
 `export RAFTPLUG_URL='tcp://127.0.0.1:7499?listen=127.0.0.1:7499'` after the other variables.
+
+On a host that runs a node, add `export RAFTPLUG_SERVE='http://127.0.0.1:7498?tokens=/etc/raftplug/tokens'` in the same
+place, so that the drill does not need the node's port.
 
 The drill's prefix begins with `raftplug:` so that the [Redis ACL](../redis.md#acl) covers it. If production has another
 prefix, begin with that prefix instead.
@@ -43,7 +47,8 @@ The steps are those of [Restore](../backup.md#restore).
 `restore` builds the data directory next to its final path and then renames it, so the data directory cannot be a mount
 point. A backup that is read from standard input needs space in the same place for a temporary copy.
 
-If you correct `--peers` halfway, delete the directories that you have restored so far, and restore them again.
+`restore` warns if the peers differ from the voters in the backup. If you correct `--peers` halfway, delete the
+directories that you have restored so far, and restore them again.
 
 ### Choose the point of a restore
 
@@ -72,6 +77,9 @@ One intact copy of each entry is enough, in any of the archives. A state machine
 location from the factory parameter [`directory`](../plugins/machines.md#directory-options-and-close), so that the
 replay cannot overwrite the real files.
 
+A replay's [duration](../../benchmarks/results/results.md#the-archive) grows with the number of entries. Its memory use
+grows only with the size of the state.
+
 ### Restore several groups from an archive
 
 After a crash, the archives of the groups can end up to 10 seconds apart. Without `--before`, the restore therefore ends
@@ -98,8 +106,8 @@ or if there is no way to confirm that it gives the same one. Install
 You need the fewest runs if you start with the oldest code.
 
 A run that stops because it needs different code saves the progress of all groups in the file `DATA_DIR.replay`, next to
-the data directory. A run that fails for another reason saves nothing. The next run must be made by the same user, from
-the same backup. It continues from the saved progress, and deletes the file when it succeeds.
+the data directory. A run that is interrupted, or fails for another reason, saves nothing. The next run must be made by
+the same user, from the same backup. It continues from the saved progress, and deletes the file when it succeeds.
 
 **A resumed group keeps what the earlier run replayed, even if that run's code was faulty.** To start over, for example
 with corrected code, delete `DATA_DIR.replay` and restore into an empty directory. Also delete the file if you abandon

@@ -1,6 +1,7 @@
 ### If the recovery is refused or warns
 
-The steps are those of [Lost quorum](../recovery.md#lost-quorum).
+The steps are those of [Lost quorum](../recovery.md#lost-quorum). [Conflicting clusters](../internals/rivals.md)
+describes how long it takes to detect a conflict, and the effect of clock skew.
 
 | What happens | Why, and what to do |
 |---|---|
@@ -22,9 +23,9 @@ responded to the caller. The leader therefore decides for the whole group:
 | One has executed the entry. | The marks are removed, and every node applies the entry. Replace any member that cannot apply it. |
 | One is down, or has not marked the entry. | There is no decision yet, and `raftplug status` names that member. Mark the entry there and start the member, or remove the member if it is lost. If the removed member had executed the entry, its outcome is lost, or the group reports `code_needed`. |
 
-`raftplug skip` refuses to mark an entry that is not a write, or that the node has already executed. After a reboot of
-its host, a node may not know whether it has executed the entry. In that case, add `--force` if the entry kills the
-node's process at every startup.
+`raftplug log` shows the entry with the note `stopped here`. `raftplug skip` refuses to mark an entry that is not a
+write, or that the node has already executed. After a reboot of its host, a node may not know whether it has executed
+the entry. In that case, add `--force` if the entry kills the node's process at every startup.
 
 A node stores its marks in the file `outcomes` of its data directory. If that file is lost or corrupted while the node
 waits at an entry, the node may execute the write, and show its result until it learns of the decision. It then copies

@@ -69,6 +69,9 @@ If a leader's snapshot takes several seconds while it slows its log, many concur
 clients their locks. The node logs `writes have waited for over a second`. To avoid all waits, allow 2.5 times the data
 directory's peak size, plus 256 MiB and the archive. That peak includes whatever is written during a snapshot.
 
+While a node abandons its snapshots, its log is not compacted. A write that raised `OutcomeUnknown` during a full disk
+takes effect on all nodes or on none.
+
 If the database file of keyed objects or of SQLite does not fit, that replica stops, and rebuilds its state once there
 is space. Meanwhile it still serves stale reads. With keyed objects, a read that needs the file, for example of an
 object that is not cached, raises `Unavailable`.

@@ -7,7 +7,7 @@ Add these options to the query string of the `--serve` URL. beanstalkd has [thre
 | `tokens` | HTTP, gRPC, rqlite | | The [token file](../http.md#tokens), in which `#` begins a comment |
 | `certificate`, `key`, `clients`, `insecure` | all | | [TLS](../plugins/kit.md#url-options). With a certificate, clients use `https://`, and so must the HTTP service's URL |
 | `group` | all | the node's first group with the service's state machine | The group to serve. Without a `kv` group, HTTP serves the first group |
-| `advertise` | all | the URL | The URL at which others reach this node, such as `etcd://NAME:2379`; needed if it listens on `0.0.0.0` |
+| `advertise` | all | the URL | The URL at which others reach this node, such as `etcd://NAME:2379`; without it, other nodes know no address for a node that listens on `0.0.0.0` |
 | `requests` | HTTP, gRPC, rqlite | 1,000; for gRPC 2,000 | The limit on concurrent requests; further ones get status 429, or `etcdserver: too many requests` |
 | `streams` | HTTP, gRPC | 10,000 | The same limit for streams |
 | `watches` | HTTP, gRPC | 100,000 | The limit on watches, over all streams; further watches are canceled as soon as they are created |
