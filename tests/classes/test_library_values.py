@@ -1,5 +1,6 @@
 """Tests that values and exceptions pass between a class, other libraries and its callers as in a plain program."""
 
+import subprocess
 import sys
 import types
 from collections import OrderedDict, defaultdict
@@ -86,6 +87,22 @@ def test_serializer_writes_a_stored_value_like_a_plain_one(box, dump, make):
     function = orjson.dumps if dump == "orjson" else getattr(yaml, dump)
     call(box, "store", lambda _: make())
     assert call(box, "compute", lambda box: function(box.value)) == function(make())
+
+
+@pytest.mark.slow
+@pytest.mark.process
+def test_yaml_writes_a_mirrors_value_in_a_process_without_a_class():
+    code = """
+import yaml
+from raftplug.testing import ThreeNodes
+from raftplug_kv import DistributedDict
+with ThreeNodes("kv") as cluster:
+    settings = DistributedDict(cluster.client, "app/")
+    settings["hosts"] = ["a", "b"]
+    with settings.mirror() as mirror:
+        assert yaml.safe_dump(mirror["hosts"]) == yaml.safe_dump(["a", "b"])
+"""
+    subprocess.run([sys.executable, "-c", code], check=True)
 
 
 @pytest.mark.slow

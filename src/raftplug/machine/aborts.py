@@ -94,5 +94,6 @@ class Aborts:
             return None
         self.found.append(Abort(self.entry, work, cause))
         place = place_of(raised) or "an unknown line"
-        _logger.error("in entry %d, %s raised %s at %s, and has no effect", self.entry, work, cause, place)
+        name = work.removesuffix(" of object ")  # A single instance has no key.
+        _logger.error("in entry %d, %s raised %s at %s, and has no effect", self.entry, name, cause, place)
         return cause

@@ -18,7 +18,7 @@ MUTANTS = tuple(
         ("overtakes a snapshot", COMPACTION, "Compaction._may_checkpoint", "self._pinned_index", "0"),
         ("at a stop, overtakes a snapshot", COMPACTION, "Compaction._ends_with_checkpoint", "self._pinned_index", "0"),
         ("none at a stop", COMPACTION, "Compaction._ends_with_checkpoint", "self._steps.is_urgent", "False"),
-        ("the last is not durable", LAST[0], "Checkpoints.job", "applier.machine.store.finish_batch()", "pass"),
+        ("the last is not durable", LAST[0], "Checkpoints.job", "applier.keyed.store.finish_batch()", "pass"),
         (
             "no snapshot follows an edit",
             VERIFIER,

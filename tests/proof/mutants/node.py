@@ -388,8 +388,8 @@ MUTANTS = (
         "a snapshot that falls due at the exit is taken",
         "replica/snapshots/compaction.py",
         "Compaction.may_save",
-        "if self.is_forbidden:",
-        "if False:",
+        "self.is_forbidden or ",
+        "",
         tests=("tests/runtime/test_exit.py::test_exit_takes_no_snapshot_that_falls_due_after_the_programs_cleanup",),
     ),
 )

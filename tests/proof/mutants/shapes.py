@@ -2,7 +2,7 @@
 
 from mutants.mutant import Mutant
 
-APPLIER, SHAPER, KEYED = "replica/classes/schema_applier.py", "classes/shaper.py", "classes/keyed/schema_changes.py"
+APPLIER, SHAPER, KEYED = "replica/apply/schema_applier.py", "classes/shaper.py", "classes/keyed/schema_changes.py"
 TRANSITIONS = "replica/apply/transition_applier.py"
 
 MUTANTS = tuple(

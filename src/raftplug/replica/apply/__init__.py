@@ -3,6 +3,7 @@
 applier.py            applies each entry once, in log order.  Its helpers:
   transition_applier.py passes transitions to the state machine, singly or in batches
   tick_applier.py       advances the logged time and the state machine's version, and fires due timers
+  schema_applier.py     decides at which entry a `Replicated` class's state gets new attributes
   outcome_checksums.py  collects the checksum of each outcome
   run_length.py         chooses how many entries to apply between two readings of the clock
   digester.py           takes the digests that replicas use to compare their states

@@ -21,10 +21,11 @@ from raftplug.machine.apply_context import ApplyContext
 from raftplug.machine.state_machine import Abilities
 
 if not cython.compiled:
-    from raftplug.core import SchemaApplier, Sessions, as_reply, decode, decode_transition
+    from raftplug.core import Sessions, as_reply, decode, decode_transition
     from raftplug.replica.apply.guard import MachineGuard
     from raftplug.replica.apply.outcome_checksums import OutcomeChecksums
     from raftplug.replica.apply.results import Encoded, Results
+    from raftplug.replica.apply.schema_applier import SchemaApplier
 
     if TYPE_CHECKING:
         from raftplug.machine.optional_hooks import AnyMachine

@@ -2,9 +2,8 @@
 
 interface.py       what a class's state machine offers beyond a `StateMachine`
 
-For every class:
+For every class, besides `apply/schema_applier.py`, which is a part of the applier:
 
-schema_applier.py  decides at which entry the state gets new attributes
 migration.py       keeps new code from determining any outcome before its `migrate` has run
 trial.py           tests new code's `migrate` on a copy of the state
 abort_log.py       logs the calls, timers and migrations that have exhausted the stack or the memory
