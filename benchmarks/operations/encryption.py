@@ -26,7 +26,7 @@ from raftplug.testing import NodeProcesses
 from raftplug.transport.embedded_server import EmbeddedServer
 from raftplug.wire.client_key import derive
 from raftplug.wire.cluster_key import cluster_keys
-from raftplug.wire.grant import Grant
+from raftplug.wire.permissions import Permissions
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from common.figures import spread, write
@@ -87,7 +87,7 @@ def main(pairs: int, turn: float, client_key: bool, file: Path | None) -> None:
         url = stack.enter_context(EmbeddedServer(real=True)).url
         clients = {kind: start_cluster(stack, url, kind) for kind in (["encrypting"] if client_key else KEYS)}
         if client_key:
-            key = derive(cluster_keys(KEYS["encrypting"])[0], Grant("benchmark+default=write")).text()
+            key = derive(cluster_keys(KEYS["encrypting"])[0], Permissions("benchmark+default=write")).text()
             clients["client key"] = stack.enter_context(Client(url, prefix="encrypting", key=key))
         figures = {f"{window} in flight": compare(clients, window, pairs, turn) for window in WINDOWS}
     for load, found in figures.items():

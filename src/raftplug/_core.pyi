@@ -58,7 +58,7 @@ class Tail:
         state: Any,
         row: Any,
         others: tuple[Any, ...],
-        lanes: Any,
+        flow_control: Any,
         stamp: Any,
         checksum: int,
         digest: Any,

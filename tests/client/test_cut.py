@@ -21,7 +21,7 @@ from raftplug.offline.points import shown_time
 from raftplug.offline.restore import restore
 from raftplug.replica.snapshots import cuts
 from raftplug.storage.backup_format import missing_cut, verified
-from raftplug.wire.cut import LEASE_MS, Step
+from raftplug.wire.cut import LEASE_MS, Phase
 from support.deployment import IDS, Deployment, Ledger
 from support.processes import invoke, succeeded
 from support.replays import back_up, started
@@ -91,24 +91,24 @@ def site(tmp_path):
         yield site.begin()
 
 
-def before(monkeypatch, step, action, times=1):
-    """Call `action` before the backup command sends `step`, the first `times` times."""
+def before(monkeypatch, phase, action, times=1):
+    """Call `action` before the backup command sends `phase`, the first `times` times."""
     send, calls = cut.ConsistentCut._send, itertools.count()
 
     def delayed(self, sent, *arguments):
-        if sent is step and next(calls) < times:
+        if sent is phase and next(calls) < times:
             action()
         return send(self, sent, *arguments)
 
     monkeypatch.setattr(cut.ConsistentCut, "_send", delayed)
 
 
-def delay_steps_at(site, monkeypatch, node, step, seconds):
-    """Make the messages with `step` reach `node` late."""
+def delay_phase_at(site, monkeypatch, node, phase, seconds):
+    """Make the messages with `phase` reach `node` late."""
     ask_node = cut.Admin.ask_node
 
     def ask_late(self, target, operation, timeout):
-        if (target, operation.step) == (node, step):
+        if (target, operation.phase) == (node, phase):
             site.sleep(seconds)
         return ask_node(self, target, operation, timeout)
 
@@ -118,7 +118,7 @@ def delay_steps_at(site, monkeypatch, node, step, seconds):
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("options", [[], ["--id", "n3"], ["--group", "b", "--group", "a"]])
 def test_backup_under_load_has_the_cause_of_every_message_and_delays_writes_briefly(site, monkeypatch, options):
-    delay_steps_at(site, monkeypatch, "n2", Step.PAUSE, 0.04)
+    delay_phase_at(site, monkeypatch, "n2", Phase.PAUSE, 0.04)
     with site.load():
         site.sleep(0.1)
         assert site.check_backup(*options) > 10
@@ -130,7 +130,7 @@ def test_backup_starts_over_if_a_pause_runs_out_before_the_snapshot(site, monkey
     ask_node, stalls = cut.Admin.ask_node, [True]
 
     def stall(self, target, operation, timeout):
-        if (target, operation.step) == ("n2", Step.TAKE) and stalls and stalls.pop():
+        if (target, operation.phase) == ("n2", Phase.TAKE) and stalls and stalls.pop():
             site.relay("a", "b")
         return ask_node(self, target, operation, timeout)
 
@@ -144,7 +144,7 @@ def test_backup_starts_over_if_a_new_leader_takes_writes_during_the_pause(site, 
     ask_node, stalls = cut.Admin.ask_node, [True]
 
     def move(self, target, operation, timeout):
-        if (target, operation.step) == ("n2", Step.TAKE) and stalls and stalls.pop():
+        if (target, operation.phase) == ("n2", Phase.TAKE) and stalls and stalls.pop():
             site.client("b").transfer_leadership("n3")
             site.relay("a", "b")
             site.sleep(0.2)
@@ -162,22 +162,22 @@ def test_backup_takes_no_snapshot_from_a_deposed_leader_that_lacks_acknowledged_
         site.hub.drop = lambda source, target, message: "n1" in (source, target) and {source, target} <= {*IDS}
         site.relay("a", "b")
 
-    before(monkeypatch, Step.PAUSE, depose)
+    before(monkeypatch, Phase.PAUSE, depose)
     assert site.check_backup() == 5
 
 
 @pytest.mark.slow_cases
-@pytest.mark.parametrize("step", [Step.TAKE, Step.PAUSE, Step.RESUME, None])
+@pytest.mark.parametrize("phase", [Phase.TAKE, Phase.PAUSE, Phase.RESUME, None])
 @pytest.mark.parametrize("victim", ["n1", "n2"])
-def test_backup_is_consistent_if_a_leader_is_killed_at_any_step(site, monkeypatch, step, victim):
+def test_backup_is_consistent_if_a_leader_is_killed_at_any_step(site, monkeypatch, phase, victim):
     def kill():
         if victim in site.nodes:
             site.kill(victim)
 
-    if step is None:  # Between the cut and the download.
+    if phase is None:  # Between the cut and the download.
         monkeypatch.setattr(copying.Copying, "_connected", calling_first(kill, copying.Copying._connected))
     else:
-        before(monkeypatch, step, kill)
+        before(monkeypatch, phase, kill)
     with site.load(0.05):
         site.sleep(0.2)
         assert site.check_backup() > 10
@@ -185,8 +185,8 @@ def test_backup_is_consistent_if_a_leader_is_killed_at_any_step(site, monkeypatc
 
 
 @pytest.mark.slow_cases
-@pytest.mark.parametrize("step", [Step.CHECK, Step.PAUSE, Step.TAKE, Step.RESUME])
-def test_backup_finds_a_leader_that_was_down_when_it_began(site, monkeypatch, step):
+@pytest.mark.parametrize("phase", [Phase.CHECK, Phase.PAUSE, Phase.TAKE, Phase.RESUME])
+def test_backup_finds_a_leader_that_was_down_when_it_began(site, monkeypatch, phase):
     def lead_from_n3():
         site.start("n3")
         for group in "ab":
@@ -195,7 +195,7 @@ def test_backup_finds_a_leader_that_was_down_when_it_began(site, monkeypatch, st
 
     site.stop("n3")
     site.relay("a", "b")
-    before(monkeypatch, step, lead_from_n3)
+    before(monkeypatch, phase, lead_from_n3)
     assert site.check_backup() == 5
     assert "n2" not in site.nodes
 
@@ -236,9 +236,9 @@ def test_writes_resume_and_snapshots_are_released_if_the_backup_command_dies(sit
         raise SystemExit(137)
 
     monkeypatch.setattr(cut.ConsistentCut, "_end", lambda self: [])
-    for step in Step.TAKE, Step.RESUME:
+    for phase in Phase.TAKE, Phase.RESUME:
         with monkeypatch.context() as patch:
-            before(patch, step, die)
+            before(patch, phase, die)
             assert site.back_up().returncode == 137
         site.relay("a", "b")
         site.nodes["n1"].propose(["local", 0], group="a").result()
@@ -327,22 +327,22 @@ def test_restore_warns_of_a_missing_cut_if_it_replays_several_groups_up_to_a_tim
 def test_replica_keeps_a_bounded_number_of_cuts_and_never_renews_a_pause(site):
     admin = site.client("a")._admin()
 
-    def ask(id, step):
-        return admin.ask_node("n1", cut.Cut(id, step.value, ["a", "unknown"], 10**9), 5).result()
+    def ask(id, phase):
+        return admin.ask_node("n1", cut.Cut(id, phase.value, ["a", "unknown"], 10**9), 5).result()
 
-    first = ask(b"first", Step.PAUSE)["a"]
+    first = ask(b"first", Phase.PAUSE)["a"]
     site.relay("a", "b")
     assert 3.9 < site.longest_s < 4.1
-    again = ask(b"first", Step.PAUSE)["a"]
+    again = ask(b"first", Phase.PAUSE)["a"]
     assert again[:2] == first[:2] and first[1] <= again[2] < site.nodes["n1"].status("a")["applied"]
     for number in range(cuts._MAX_CUTS):
-        ask(bytes([number]), Step.TAKE)
-    assert ask(b"first", Step.RESUME) == {"a": None}
+        ask(bytes([number]), Phase.TAKE)
+    assert ask(b"first", Phase.RESUME) == {"a": None}
 
 
 def test_end_of_one_backups_pause_leaves_the_pause_of_another(site):
     admin = site.client("a")._admin()
-    for id, step in ((b"first", Step.PAUSE), (b"second", Step.PAUSE), (b"first", Step.RESUME)):
-        admin.ask_node("n1", cut.Cut(id, step.value, ["a"], 2_000), 5).result()
+    for id, phase in ((b"first", Phase.PAUSE), (b"second", Phase.PAUSE), (b"first", Phase.RESUME)):
+        admin.ask_node("n1", cut.Cut(id, phase.value, ["a"], 2_000), 5).result()
     site.relay("a", "b")
     assert 1.9 < site.longest_s < 2.1

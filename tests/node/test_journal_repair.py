@@ -72,10 +72,10 @@ def test_journal_file_reported_as_corrupt_is_rewritten_from_memory(d, text):
     assert_repaired(d, "n1")
 
 
-@pytest.mark.parametrize("lane", "ab")
+@pytest.mark.parametrize("side", "ab")
 @pytest.mark.slow
-def test_a_running_node_repairs_a_truncated_journal_file(d, lane):
-    os.truncate(d.root / "n1" / f"raftplug.journal.000001.{lane}", 100)
+def test_a_running_node_repairs_a_truncated_journal_file(d, side):
+    os.truncate(d.root / "n1" / f"raftplug.journal.000001.{side}", 100)
     assert_repaired(d, "n1")
 
 

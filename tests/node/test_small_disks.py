@@ -97,7 +97,7 @@ def test_a_backup_of_keyed_objects_that_does_not_fit_stops_no_replica(tmp_path):
     groups = {"a": lambda: raftplug.keyed(Page)}
     with SmallDisks(tmp_path) as disks, Deployment(tmp_path, groups, peers=["n1"]) as d:
         pages = raftplug.objects(Page, d.start("n1").client())
-        # Writes alternate with their seals.  Only while space is short does the journal spread them over both lanes.
+        # Writes alternate with their seals.  Only while space is short does the journal spread them over both sides.
         disks.leave("n1", 40 * MB)
         for number in range(30):
             pages[str(number)].put(os.urandom(270_000))

@@ -9,7 +9,7 @@ import pytest
 from raftplug.errors import InvalidArgument
 from raftplug.wire.client_key import derive
 from raftplug.wire.cluster_key import VARIABLE, cluster_keys, read_key_file
-from raftplug.wire.grant import Grant
+from raftplug.wire.permissions import Permissions
 
 pytest.importorskip("cryptography")
 
@@ -131,7 +131,7 @@ def test_a_file_with_no_key_or_three_is_refused_by_its_name(tmp_path, text, coun
 @pytest.mark.parametrize("end", ["\n", "\r\n"])
 def test_a_line_that_begins_with_a_number_sign_is_ignored_whatever_it_holds(readers, end):
     signing, retired = "ab" * 32, "encrypt:" + "cd" * 32
-    client = derive(*cluster_keys(retired), Grant("web+a=read")).text()
+    client = derive(*cluster_keys(retired), Permissions("web+a=read")).text()
     comments = end.join(["# Made in January, for production", f"  #{retired}", f"# {client}", "#revoke:shop", ""])
     for read in readers:
         for text in (signing, f"encrypt:{signing}", f"encrypt:{signing}{end}{comments}revoke:web", client):

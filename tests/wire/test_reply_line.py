@@ -10,24 +10,24 @@ import pytest
 from raftplug import Settings
 from raftplug.base.constants import FRAGMENT, IN_LINE_TIMEOUTS, OK, REFUSED_OVERLOADED, REPLY, UNKNOWN
 from raftplug.wire import reply_line
+from raftplug.wire.flow_control import FlowControl
 from raftplug.wire.frames import decode_frame
-from raftplug.wire.lanes import Lanes
 
 TIMEOUT_US = 500_000
 MB = 1 << 20
 
 
 class Crowd:
-    """A node's outbox and lanes, a link of 100 MB/s, and clients that send receipts and ask again when told to."""
+    """A node's outbox and queues, a link of 100 MB/s, and clients that send receipts and ask again when told to."""
 
     def __init__(self, core):
         self.now = self.in_flight = self.most_in_flight = self.most_held = self.repeats = 0
         self.link, self.answers, self.got, self.told, self.receivers, self.dead = deque(), {}, {}, {}, {}, set()
         self.outbox = core.Outbox(self, core.Sender("n1", bytes(16), bytes(16), 1, 1), MB)
-        self.lanes = self.lanes_of(self.outbox)
+        self.flow_control = self.flow_of(self.outbox)
 
-    def lanes_of(self, outbox):
-        return Lanes(outbox, 1, TIMEOUT_US, lambda: self.now, lambda _: 2, lambda *_: None)
+    def flow_of(self, outbox):
+        return FlowControl(outbox, 1, TIMEOUT_US, lambda: self.now, lambda _: 2, lambda *_: None)
 
     def send_message(self, client, frame):
         self.link.append((client, frame))
@@ -38,13 +38,15 @@ class Crowd:
         self.answers[client, counter] = answer
         self.outbox.add(client, 7, REPLY, msgpack.packb([2**62, counter, OK, answer()]))
         self.outbox.flush()
-        self.most_held = max(self.most_held, self.lanes.held()["bytes in lanes"] + self.lanes._large._kept_bytes)
+        self.most_held = max(
+            self.most_held, self.flow_control.held()["bytes in queues"] + self.flow_control._large._kept_bytes
+        )
 
     def run(self, seconds):
         for _ in range(int(seconds * 100)):
             self.now += 10_000
             if not self.now % 100_000:
-                self.lanes.tick()
+                self.flow_control.tick()
             room = MB
             while self.link and room > 0:
                 client, frame = self.link.popleft()
@@ -56,8 +58,8 @@ class Crowd:
 
     def receive(self, client, group, kind, body):
         if client not in self.receivers:
-            back = SimpleNamespace(add=lambda _, *item: self.lanes.receive(client, 2, *item))
-            self.receivers[client] = self.lanes_of(back)
+            back = SimpleNamespace(add=lambda _, *item: self.flow_control.receive(client, 2, *item))
+            self.receivers[client] = self.flow_of(back)
         if kind == FRAGMENT:
             kind, body = self.receivers[client].receive("n1", 1, group, kind, body) or (kind, body)
         if kind != REPLY:
@@ -73,9 +75,9 @@ class Crowd:
             assert self.got.setdefault((client, counter), self.now) == self.now
 
     def holds_nothing(self):
-        lines = self.lanes._medium, self.lanes._large
+        lines = self.flow_control._medium, self.flow_control._large
         held = [line._kept_bytes or line._answers or line._shared_out or line._places for line in lines]
-        return not any([*self.lanes.held().values(), *held])
+        return not any([*self.flow_control.held().values(), *held])
 
 
 @pytest.mark.parametrize(
@@ -171,7 +173,7 @@ def test_client_is_told_to_ask_again_when_the_reply_queue_is_full(core, monkeypa
     crowd = Crowd(core)
     for number in range(8):
         crowd.reply(f"~{number}", lambda: bytes(MB))
-    assert crowd.lanes.held()["replies in line"] == 3
+    assert crowd.flow_control.held()["replies in line"] == 3
     crowd.link = deque(sorted(crowd.link, key=lambda each: each[0] == "~7"))
     crowd.run(1)
     assert (len(crowd.got), crowd.repeats) == (8, 1)

@@ -22,7 +22,7 @@ Name = str
 Id = int | str
 """A node id (see `check_id`), unique in its cluster; or a client id, which starts with "~" and is globally unique."""
 
-GRANTED_MARK: Final = "~grant."
+CLIENT_KEY_MARK: Final = "~grant."
 """The prefix of the id of every client that has a client key."""
 CLIENT_MARK: Final = "~"
 NO_CLUSTER: Final = bytes(16)

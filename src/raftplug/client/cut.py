@@ -20,7 +20,7 @@ from raftplug.errors import InvalidArgument, PermissionDenied, RaftplugError, Un
 from raftplug.runtime.threads import Clock
 from raftplug.storage.interface import StoredSnapshot
 from raftplug.storage.snapshot_transfer import NO_ROOM, from_fields
-from raftplug.wire.cut import MAX_PAUSE_MS, Pause, Readiness, Step, Taking
+from raftplug.wire.cut import MAX_PAUSE_MS, Pause, Phase, Readiness, Taking
 
 _FIRST_PAUSE_MS: Final = 250  # The limit on a pause.  It doubles after each attempt that has needed longer.
 _REST_FACTOR: Final = 4  # After a failed attempt, writes run undisturbed for this many times as long as they paused.
@@ -32,7 +32,7 @@ _KEEP_S: Final = 1.0
 
 
 class Route(NamedTuple):
-    """The way to one node: its id, and a client of any group that it runs.  The node relays a step to its groups."""
+    """The way to one node: its id, and a client of any group that it runs.  The node relays a phase to its groups."""
 
     node: Id
     admin: Admin
@@ -47,7 +47,7 @@ class _Spoiled(Exception):
 
 
 class _Survey(NamedTuple):
-    """The responses to a CHECK step.
+    """The responses to a CHECK phase.
 
     Attributes:
         rows: by node and group.  A node that has not responded is missing.
@@ -172,7 +172,7 @@ class ConsistentCut:
             for route in routes:
                 groups_at.setdefault(route, []).append(group)
         needed = {awaited, *map(self._source_of, self._nodes)} - {None}
-        pending = self._send(Step.CHECK, groups_at, _SURVEY_S)
+        pending = self._send(Phase.CHECK, groups_at, _SURVEY_S)
         rows: dict[Route, dict[str, Readiness]] = {}
         leaders: dict[str, Route] = {}
         has_old_node = False
@@ -219,7 +219,7 @@ class ConsistentCut:
         if len(captured) < len(self._sources):
             # The pauses have run out.  That spoils the attempt only if a snapshot includes later entries.
             self._poll(lambda taking: taking.is_captured, _POLL_S)
-        ends = self._ask(Step.RESUME, self._leaders)
+        ends = self._ask(Phase.RESUME, self._leaders)
         takings = self._poll(lambda taking: taking.fields is not None, _POLL_S)
         snapshots = {group: from_fields(taking.fields) for group, taking in takings.items()}
         for group, snapshot in snapshots.items():
@@ -233,7 +233,7 @@ class ConsistentCut:
 
     def _pause(self) -> dict[str, Pause]:
         rows: dict[str, Any] = {}
-        for route, future in self._send(Step.PAUSE, _by_node(self._leaders), self._pause_ms / 1000).items():
+        for route, future in self._send(Phase.PAUSE, _by_node(self._leaders), self._pause_ms / 1000).items():
             try:
                 rows |= future.result()
             except Unavailable:
@@ -244,12 +244,12 @@ class ConsistentCut:
         return {group: Pause(*row) for group, row in rows.items()}
 
     def _poll(self, is_done: Callable[[Taking], bool], interval_s: float, until: float = 0.0) -> dict[str, Taking]:
-        """Repeat the TAKE step until `is_done` holds for every group, or until the time `until` if that is given."""
+        """Repeat the TAKE phase until `is_done` holds for every group, or until the time `until` if that is given."""
         done: dict[str, Taking] = {}
         check_at = self._clock.monotonic() + _ANSWER_S
         while True:
             waiting = {group: route for group, route in self._sources.items() if group not in done}
-            for group, row in self._ask(Step.TAKE, waiting).items():
+            for group, row in self._ask(Phase.TAKE, waiting).items():
                 if isinstance(row, str):
                     raise _refusal(group, row, self._remedy)
                 if is_done(taking := Taking(*row)):
@@ -271,10 +271,10 @@ class ConsistentCut:
             if leaders.get(group, self._leaders[group]) != self._leaders[group]:
                 raise _Spoiled(f"group {group} has changed its leader")
 
-    def _ask(self, step: Step, nodes: Mapping[str, Route]) -> dict[str, Any]:
+    def _ask(self, phase: Phase, nodes: Mapping[str, Route]) -> dict[str, Any]:
         """Return each group's row.  A node may be slow, so wait for it as long as no other node leads in its place."""
         rows: dict[str, Any] = {}
-        for route, future in self._send(step, _by_node(nodes), self._left()).items():
+        for route, future in self._send(phase, _by_node(nodes), self._left()).items():
             while True:
                 try:
                     rows |= future.result(_ANSWER_S)
@@ -288,10 +288,10 @@ class ConsistentCut:
             raise _Spoiled(f"{nodes[min(missing)].node} no longer runs group {min(missing)}")
         return rows
 
-    def _send(self, step: Step, groups_at: Mapping[Route, list[str]], timeout: float) -> dict[Route, Future[Any]]:
-        """Send a step to several nodes at the same time."""
+    def _send(self, phase: Phase, groups_at: Mapping[Route, list[str]], timeout: float) -> dict[Route, Future[Any]]:
+        """Send a phase to several nodes at the same time."""
         return {
-            route: route.admin.ask_node(route.node, Cut(self.id, step.value, groups, self._pause_ms), timeout)
+            route: route.admin.ask_node(route.node, Cut(self.id, phase.value, groups, self._pause_ms), timeout)
             for route, groups in groups_at.items()
         }
 
@@ -299,11 +299,11 @@ class ConsistentCut:
         """Renew the nodes' leases.  This needs a thread, since the caller may block for long on a slow file or pipe."""
         while not self._is_over.wait(_KEEP_S):
             with suppress(RaftplugError):
-                self._send(Step.KEEP, self._involved(), _KEEP_S)
+                self._send(Phase.KEEP, self._involved(), _KEEP_S)
 
     def _end(self) -> list[Future[Any]]:
         """Ask the nodes to forget the attempt.  If the request is lost, they do that once the lease has expired."""
-        futures = self._send(Step.END, self._involved(), _ANSWER_S)
+        futures = self._send(Phase.END, self._involved(), _ANSWER_S)
         self._leaders, self._sources = {}, {}
         return list(futures.values())
 

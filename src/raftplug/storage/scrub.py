@@ -53,7 +53,7 @@ def check_journal(storage: DirectoryStorage, report: Callable[[str, str], None])
     except Corrupt as error:
         report(FILE_NAME, str(error))
     for header, sequences in storage.durable_records().items():
-        name = name_of(header.number, header.lane)
+        name = name_of(header.number, header.side)
         try:
             yield from _check_segment(os.path.join(storage.path, name), header, sequences)
         except Corrupt as error:

@@ -1,8 +1,8 @@
 """Size limits that follow from a transport's `largest_message`.
 
 A message carries one *frame*, which holds *items*: requests, results and Raft's messages.  An item that is too large
-for one message is sent in fragments (wire/lanes.py).  That requires messages of at least 64 KiB.  With smaller ones,
-the settings must keep every item within one message.
+for one message is sent in fragments (wire/flow_control.py).  That requires messages of at least 64 KiB.  With smaller
+ones, the settings must keep every item within one message.
 """
 
 from __future__ import annotations
@@ -14,7 +14,8 @@ from raftplug.base.settings import Settings
 from raftplug.errors import InvalidArgument
 from raftplug.transport.cluster import Cluster
 
-# A message up to this size may bypass the lanes that split items (wire/lanes.py), so the transport must carry it whole.
+# A message up to this size may bypass the queues that split items (wire/flow_control.py), so the transport must
+# carry it whole.
 _UNSPLIT_BYTES: Final = 64 << 10
 # The default settings need items nearly this large, and so do the paginated responses of plugins such as raftplug-kv.
 _NEEDED_BYTES: Final = 2 << 20

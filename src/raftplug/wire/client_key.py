@@ -1,8 +1,8 @@
 """Client keys: keys that are derived from an encrypting cluster key and have limited rights.
 
-A client key's *grant* is a string with its name and rights, and its secret is the keyed BLAKE2b of the grant.  The
-grant precedes each of the client's frames, so a node can derive the same secret.  The key's text form is
-`client:GRANT:` followed, in hexadecimal, by three 32-byte values and a checksum.
+A client key's secret is the keyed BLAKE2b of its permissions (permissions.py).  They precede each of the client's
+frames, so a node can derive the same secret.  The key's text form is `client:PERMISSIONS:` followed, in hexadecimal, by
+three 32-byte values and a checksum.
 """
 
 from __future__ import annotations
@@ -14,14 +14,14 @@ from dataclasses import dataclass, field
 from hashlib import blake2b
 from typing import Final
 
-from raftplug.base.constants import GRANT_MAGIC
-from raftplug.base.ids import CLIENT_MARK, GRANTED_MARK
+from raftplug.base.constants import CLIENT_KEY_MAGIC
+from raftplug.base.ids import CLIENT_KEY_MARK, CLIENT_MARK
 from raftplug.errors import InvalidArgument
-from raftplug.wire.grant import Grant
 from raftplug.wire.key import Key, cipher_for
+from raftplug.wire.permissions import Permissions
 from raftplug.wire.record_signatures import public_key
 
-ID_PREFIX_LENGTH: Final = len(GRANTED_MARK) + 16
+ID_PREFIX_LENGTH: Final = len(CLIENT_KEY_MARK) + 16
 LIKE_TEXT: Final = re.compile(r"client:\S{1,255}=(read|write|backup)")
 """Matches a client key even if it is malformed."""
 _TEXT: Final = re.compile(r"(client:([!-9;-~]+):([0-9a-f]{192}))([0-9a-f]{8})")
@@ -32,13 +32,13 @@ class ClientKey(Key):
     """A key with limited rights, which a client uses in place of the cluster key.
 
     Args:
-        grant: the key's name and rights.
+        permissions: the key's name and rights.
         public: the public key that verifies the nodes' discovery records.
         link: the transport secret that is derived from the cluster key.
         id_prefix: the id of every client with this key, and of no other client, starts with this.
     """
 
-    grant: Grant = field(compare=False)
+    permissions: Permissions = field(compare=False)
     public: bytes = field(repr=False)
     link: bytes = field(repr=False)
     id_prefix: str
@@ -49,11 +49,11 @@ class ClientKey(Key):
 
     def text(self) -> str:
         """Return the key file's content.  It ends with a checksum, as nodes cannot respond to a corrupt key."""
-        text = f"client:{self.grant.text}:{(self.secret + self.public + self.link).hex()}"
+        text = f"client:{self.permissions.text}:{(self.secret + self.public + self.link).hex()}"
         return text + _checksum(text)
 
 
-def derive(parent: Key, grant: Grant) -> ClientKey:
+def derive(parent: Key, permissions: Permissions) -> ClientKey:
     """Derive the client key with the given name and rights, in the form that a node uses.  Raises InvalidArgument."""
     if isinstance(parent, ClientKey):
         raise InvalidArgument("a client key is made from the cluster key, not from another client key")
@@ -61,8 +61,8 @@ def derive(parent: Key, grant: Grant) -> ClientKey:
         raise InvalidArgument("client keys need a cluster key that encrypts: rotate to one from `raftplug key FILE`")
     if (public := public_key(parent)) is None:
         raise InvalidArgument("client keys need Ed25519, which this build of cryptography does not offer")
-    secret = blake2b(grant.text.encode(), key=parent.secret, digest_size=32, person=b"raftplug client").digest()
-    return _assemble(grant, secret + public + parent.for_transport(), b"")
+    secret = blake2b(permissions.text.encode(), key=parent.secret, digest_size=32, person=b"raftplug client").digest()
+    return _assemble(permissions, secret + public + parent.for_transport(), b"")
 
 
 def parse(text: str, where: str) -> ClientKey:
@@ -73,13 +73,17 @@ def parse(text: str, where: str) -> ClientKey:
             f"{where}: a client key must be given alone, whole and unedited, without NAME=, quotes or a comment on "
             "its line; for other rights, make a new one with `raftplug key`"
         )
-    grant = Grant(found[2])
-    return _assemble(grant, bytes.fromhex(found[3]), GRANT_MAGIC + bytes([len(grant.text)]) + grant.text.encode())
+    permissions = Permissions(found[2])
+    return _assemble(
+        permissions,
+        bytes.fromhex(found[3]),
+        CLIENT_KEY_MAGIC + bytes([len(permissions.text)]) + permissions.text.encode(),
+    )
 
 
-def grant_in(keys: Sequence[Key]) -> Grant | None:
-    """Return the grant (name and rights) of the client key in `keys`, or None if there is no client key."""
-    return keys[0].grant if keys and isinstance(keys[0], ClientKey) else None
+def permissions_in(keys: Sequence[Key]) -> Permissions | None:
+    """Return the permissions of the client key in `keys`, or None if there is no client key."""
+    return keys[0].permissions if keys and isinstance(keys[0], ClientKey) else None
 
 
 def id_prefix(keys: Sequence[Key]) -> str:
@@ -92,11 +96,11 @@ def new_client_id(keys: Sequence[Key]) -> str:
     return id_prefix(keys) + os.urandom(8).hex()
 
 
-def _assemble(grant: Grant, values: bytes, preamble: bytes) -> ClientKey:
+def _assemble(permissions: Permissions, values: bytes, preamble: bytes) -> ClientKey:
     secret, public, link = values[:32], values[32:64], values[64:]
-    prefix = GRANTED_MARK + blake2b(key=secret, digest_size=8, person=b"raftplug prefix").hexdigest()
+    prefix = CLIENT_KEY_MARK + blake2b(key=secret, digest_size=8, person=b"raftplug prefix").hexdigest()
     cipher = cipher_for(secret, "client key", preamble)
-    return ClientKey(1, secret, cipher, grant=grant, public=public, link=link, id_prefix=prefix)
+    return ClientKey(1, secret, cipher, permissions=permissions, public=public, link=link, id_prefix=prefix)
 
 
 def _checksum(text: str) -> str:

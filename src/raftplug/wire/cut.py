@@ -1,4 +1,4 @@
-"""The steps of a *consistent cut*, which a backup command sends to the nodes in `Cut` operations.
+"""The phases of a *consistent cut*, which a backup command sends to the nodes in `Cut` operations.
 
 A cut is one snapshot of each group, chosen so that the snapshots contain the cause of everything that they contain.
 docs/internals/cut.md has the protocol, and the argument that it is correct.
@@ -18,8 +18,8 @@ LEASE_MS: Final = 20_000
 """A node forgets a cut, and stops keeping its snapshots, if it has not heard of the cut for this long."""
 
 
-class Step(StrEnum):
-    """What a `Cut` operation asks of each of its groups.  Repeating a step is harmless."""
+class Phase(StrEnum):
+    """What a `Cut` operation asks of each of its groups.  Repeating a phase is harmless."""
 
     CHECK = "check"
     """Change nothing.  The row is a `Readiness`."""

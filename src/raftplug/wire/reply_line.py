@@ -1,8 +1,8 @@
 """Makes clients take turns to receive large responses, since they all share one link with the node's heartbeats.
 
 A *turn* is a share of the bytes that may be in flight.  It ends when the client has confirmed its responses.  It also
-ends after half an election timeout, so that a slow or dead client cannot keep it; the client's lane (its send queue in
-`Lanes`) then continues without a turn.
+ends after half an election timeout, so that a slow or dead client cannot keep it; the client's queue then
+continues without a turn.
 
 Responses without a turn wait in line, where identical results share memory.  Their clients are told not to retry.  If
 the memory is used up, a response keeps its place but drops its data, and at its turn the client is told to ask again.
@@ -29,7 +29,7 @@ _FORGOTTEN_TIMEOUTS: Final = 20  # After this many, it loses its place in line.
 
 
 class Link(Protocol):
-    """The methods of `Lanes` that `ReplyLine` uses."""
+    """The methods of `FlowControl` that `ReplyLine` uses."""
 
     def unconfirmed(self, client: Id) -> int: ...
     def has_room(self, client: Id, size: int) -> bool: ...
@@ -69,7 +69,7 @@ class _Turn(NamedTuple):
 
 
 class ReplyLine:
-    """Decides when a large response enters its client's lane (send queue), so that clients take turns.
+    """Decides when a large response enters its client's queue, so that clients take turns.
 
     Event loop thread only.
 
@@ -97,7 +97,7 @@ class ReplyLine:
         self._kept_bytes = 0
 
     def admits(self, client: Id, group: int, body: bytes) -> bool:
-        """Return whether a response may enter its client's lane now.  If not, it is put in line to be sent later."""
+        """Return whether a response may enter its client's queue now.  If not, it is put in line."""
         is_present = self._is_present(client)
         most = self._windows * self.window_bytes
         if self._present:

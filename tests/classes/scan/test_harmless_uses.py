@@ -10,8 +10,8 @@ import types
 import pytest
 
 from raftplug.classes.scan import scan
+from raftplug.classes.scan.instructions import compiled
 from raftplug.classes.scan.references import references
-from raftplug.classes.scan.steps import compiled
 from raftplug.errors import UnsafeCode
 
 SOURCE = """
@@ -135,9 +135,13 @@ def codes_in(code):
 
 @pytest.mark.parametrize("module", ["dataclasses", "enum", "tarfile"])
 def test_quick_decoding_finds_the_same_references_as_dis(module):
-    def named(steps):
+    def named(instructions):
         is_named = {*dis.hasname, *dis.haslocal, *dis.hasfree}.__contains__
-        return [(step.opname, step.argval) for step in steps if is_named(dis.opmap[step.opname])]
+        return [
+            (instruction.opname, instruction.argval)
+            for instruction in instructions
+            if is_named(dis.opmap[instruction.opname])
+        ]
 
     for code in codes_in(compile(inspect.getsource(importlib.import_module(module)), module, "exec")):
         assert named(references(code)) == named(compiled(code)), code

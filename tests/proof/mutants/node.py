@@ -284,8 +284,8 @@ MUTANTS = (
     ),
     Mutant(
         "fragments are joined in the wrong order",
-        "wire/lanes.py",
-        "Lanes._assemble",
+        "wire/flow_control.py",
+        "FlowControl._assemble",
         "join(parts)",
         "join(parts[::-1])",
         faults=("slow_link",),

@@ -19,7 +19,13 @@ MUTANTS = (
                 ("keeps deleted rows", *LOADING, "store.delete(table, name)", "pass"),
             ),
             DISK + "incremental_snapshot_cannot_start_from_a_checkpoint_with_rows_that_lack_a_schema": (
-                ("is too early", "classes/keyed/machine.py", "KeyedMachine._head", "self._steps.passed()", "True"),
+                (
+                    "is too early",
+                    "classes/keyed/machine.py",
+                    "KeyedMachine._head",
+                    "self._class_changes.passed()",
+                    "True",
+                ),
             ),
             DISK + "list_of_keys_changed_since_a_checkpoint_is_available_only_for_recent_checkpoints": (
                 ("has a forgotten base", "classes/store/changes.py", "Changes.since", "return None", "return found"),

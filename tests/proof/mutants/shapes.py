@@ -35,8 +35,14 @@ MUTANTS = tuple(
             "roll_back(undone)",
             "",
         ),
-        ("rows miss a step", "classes/keyed/steps.py", "Steps.after", "count - self.passed()", "count"),
-        ("every shape sweeps", KEYED, "SchemaChange.adopt_schema", "self._steps.changes_objects(schema)", "True"),
-        ("a step restarts the sweep", KEYED, "SchemaChange._add_step", "if group.sweep_due is None", "if True"),
+        ("rows miss a step", "classes/keyed/class_changes.py", "ClassChanges.after", "count - self.passed()", "count"),
+        (
+            "every shape sweeps",
+            KEYED,
+            "SchemaChange.adopt_schema",
+            "self._class_changes.changes_objects(schema)",
+            "True",
+        ),
+        ("a step restarts the sweep", KEYED, "SchemaChange._add_change", "if group.sweep_due is None", "if True"),
     )
 )

@@ -405,8 +405,8 @@ MUTANTS = (
         "what was read is taken for what is on the disk",
         JOURNAL,
         "Journal.begin",
-        "            for (pair, lane), data in self._held.items():",
-        "            for (pair, lane), data in ():",
+        "            for (pair, side), data in self._held.items():",
+        "            for (pair, side), data in ():",
         tests=(
             "tests/storage/test_storage.py::test_startup_rewrites_the_previous_runs_journal_files_in_case_they_were_not_synced",
         ),

@@ -77,9 +77,9 @@ def test_corrupt_entry_stays_repairable_when_later_entries_are_truncated(storage
 
 
 @pytest.mark.slow_cases
-@pytest.mark.parametrize("lane", "ab")
+@pytest.mark.parametrize("side", "ab")
 @pytest.mark.parametrize("pair", [1, 2])
-def test_truncated_file_prevents_startup_only_if_it_may_have_held_the_newest_record(storage, log, tmp_path, pair, lane):
+def test_truncated_file_prevents_startup_only_if_it_may_have_held_the_newest_record(storage, log, tmp_path, pair, side):
     storage._apply(None, lambda _: storage.rows.seal_off())  # A write that bypassed the storage would look external.
     storage.forget_founders(["g"], b"the members")
     storage.commit([Write("g", 2, "n3")], [])
@@ -87,7 +87,7 @@ def test_truncated_file_prevents_startup_only_if_it_may_have_held_the_newest_rec
     storage.rows.close()
     storage._failed = "killed"
     storage.close()
-    os.truncate(tmp_path / f"raftplug.journal.00000{pair}.{lane}", 20_000)
+    os.truncate(tmp_path / f"raftplug.journal.00000{pair}.{side}", 20_000)
     if pair == 2:
         with pytest.raises(Corrupt, match="a newer term, vote or identity"):
             DirectoryStorage(tmp_path, "n1", is_quick=True)
@@ -98,11 +98,11 @@ def test_truncated_file_prevents_startup_only_if_it_may_have_held_the_newest_rec
 
 
 @pytest.mark.parametrize("is_during_a_commit", [False, True])
-@pytest.mark.parametrize("lane", "ab")
+@pytest.mark.parametrize("side", "ab")
 @pytest.mark.parametrize("pauses", [(0, 0), (1, 0)])
 @pytest.mark.parametrize("earlier_commits", [1, 2])  # The next commit takes the general or the fast path.
 def test_external_truncation_is_detected_even_if_later_commits_extend_the_file(
-    storage, log, tmp_path, monkeypatch, earlier_commits, pauses, lane, is_during_a_commit
+    storage, log, tmp_path, monkeypatch, earlier_commits, pauses, side, is_during_a_commit
 ):
     """A commit checks the files only if there was a pause before it."""
     now = [time.monotonic()]
@@ -117,7 +117,7 @@ def test_external_truncation_is_detected_even_if_later_commits_extend_the_file(
 
     def truncate():
         monkeypatch.setattr(Files, "sync", sync)
-        os.truncate(tmp_path / f"raftplug.journal.000001.{lane}", 100)
+        os.truncate(tmp_path / f"raftplug.journal.000001.{side}", 100)
 
     for _ in range(earlier_commits):
         commit(0)

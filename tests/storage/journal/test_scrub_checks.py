@@ -38,7 +38,7 @@ def test_scrub_detects_a_flipped_bit_in_any_record_or_header(storage, tmp_path):
     draw = random.Random(1)
     spans = [(FILE_NAME, 0, 30)]
     for header in storage.durable_records():
-        name = name_of(header.number, header.lane)
+        name = name_of(header.number, header.side)
         spans.append((name, 0, 48))
         spans += [(name, each.start, each.end) for each in records((tmp_path / "n1" / name).read_bytes(), header.seed)]
     assert len(spans) > 30
@@ -118,7 +118,7 @@ def test_read_scrub_time_returns_none_for_a_truncated_file(tmp_path):
 
 def test_check_journal_counts_every_byte_and_yields_after_each_record(storage, tmp_path):
     durable = storage.durable_records()
-    names = [FILE_NAME, *(name_of(header.number, header.lane) for header in durable)]
+    names = [FILE_NAME, *(name_of(header.number, header.side) for header in durable)]
     steps = list(scrub.check_journal(storage, lambda name, text: pytest.fail(text)))
     assert sum(steps) == sum((tmp_path / "n1" / name).stat().st_size for name in names)
     assert steps.count(0) >= sum(map(len, durable.values())) >= 30

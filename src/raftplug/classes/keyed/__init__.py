@@ -16,7 +16,7 @@ transactions.py     atomic calls to several objects in one log entry
 group.py            the group's replicated state apart from its rows
 schema_versions.py  decodes rows into objects, and encodes objects into rows
 schema_changes.py   applies a new schema or version of the class to the group
-steps.py            the schemas and upgrades that have not been applied to all rows yet
+class_changes.py    the schemas and upgrades that have not been applied to all rows yet
 sweep.py            applies those to all rows in the background
 edit_check.py       checks changed code against the stored objects when it first starts
 object_check.py     continues that check after the startup

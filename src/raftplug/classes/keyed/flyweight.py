@@ -14,10 +14,10 @@ from typing import Any, Final
 from raftplug.classes.evolution.schemas import ClassSchema
 from raftplug.classes.evolving import EvolvingState
 from raftplug.classes.keyed.cache import Loaded
+from raftplug.classes.keyed.class_changes import ClassChange, ClassChanges, Upgrade
 from raftplug.classes.keyed.execution import PREFIX
 from raftplug.classes.keyed.group import GroupState
 from raftplug.classes.keyed.schema_versions import SchemaVersions
-from raftplug.classes.keyed.steps import Step, Steps, Upgrade
 from raftplug.classes.store.store import Row
 from raftplug.machine.apply_context import ApplyContext, Tick
 
@@ -33,7 +33,7 @@ class Flyweight:
 
     Attributes:
         state: the state of the object that was loaded last.
-        group, steps, schema_versions: the group's records.
+        group, class_changes, schema_versions: the group's records.
         read_body: decodes (schema version, body) as stored, without the class changes that the row has missed.
         load: decodes (key, row), and applies those changes.  The row None yields a new object, created at time 0.
         load_checked: like `load`, but raises MigrationFailed if the object does not fit this code.
@@ -42,7 +42,7 @@ class Flyweight:
 
     state: EvolvingState
     group: GroupState
-    steps: Steps
+    class_changes: ClassChanges
     schema_versions: SchemaVersions
     read_body: Callable[[int, bytes], object]
     load: Callable[[str, Row | None], Loaded]
@@ -53,26 +53,26 @@ class Flyweight:
         """Apply to the loaded object the class changes that a row with this schema version has missed."""
         for upgrade in self.group.upgrades:
             self.migrate(key, None, upgrade)  # These upgrades precede the group's first schema.
-        steps_done = self.schema_versions.header(schema_version)["steps"]
-        self._apply_steps(key, self.steps.after(steps_done))
+        changes_done = self.schema_versions.header(schema_version)["steps"]
+        self._apply_changes(key, self.class_changes.after(changes_done))
 
-    def _apply_steps(self, key: str, steps: list[Step]) -> None:
-        """Apply to the loaded object the class changes (*steps*) that were logged since its row was written.
+    def _apply_changes(self, key: str, changes: list[ClassChange]) -> None:
+        """Apply to the loaded object the class changes that were logged since its row was written.
 
-        Each step is a new schema or a version upgrade, and sees the time of the log entry that introduced it.
+        Each change is a new schema or a version upgrade, and sees the time of the log entry that introduced it.
         """
         shaper = self.state.shaper
-        for position, step in enumerate(steps):
-            if step.upgrade is None:
-                shaper.apply_schema(step.schema, step.time_us, is_fresh=not (position or self.group.upgrades))
+        for position, change in enumerate(changes):
+            if change.upgrade is None:
+                shaper.apply_schema(change.schema, change.time_us, is_fresh=not (position or self.group.upgrades))
                 continue
             # Before running `migrate`, apply all later schemas too.  A later deployment may have fixed `migrate`, and
             # the fixed code may need the attributes that those schemas add.
-            for later_step in steps[position:]:
-                shaper.apply_schema(later_step.schema, step.time_us)
-            self.migrate(key, step.schema, step.upgrade)
-        if steps:
-            shaper.describe(self.steps.common)
+            for later_change in changes[position:]:
+                shaper.apply_schema(later_change.schema, change.time_us)
+            self.migrate(key, change.schema, change.upgrade)
+        if changes:
+            shaper.describe(self.class_changes.common)
 
     def migrate(self, key: str, schema: ClassSchema | None, upgrade: Upgrade) -> None:
         """Run the user's `migrate` on the loaded object, unless the object already has the version of `upgrade`.

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import astuple, dataclass, field, replace
 from typing import Any, Self
 
-from raftplug.classes.keyed.steps import Upgrade
+from raftplug.classes.keyed.class_changes import Upgrade
 
 
 @dataclass(slots=True)
@@ -23,8 +23,9 @@ class GroupState:
         size: the total bytes that the objects are charged against the quota.
         due: a lower bound on the logged time at which any object's timer is due, in µs; None if there are no timers.
         upgrades: the upgrades from before the group's first schema that have not been applied to all rows yet.  Later
-            upgrades are in `Steps`.
-        needs_migrate: whether the class had a `migrate` method at any pending upgrade, listed here or in `Steps`.
+            upgrades are in `ClassChanges`.
+        needs_migrate: whether the class had a `migrate` method at any pending upgrade, listed here or in
+            `ClassChanges`.
         sweep_due: the logged time at which the sweep continues; None if no sweep is in progress.
         sweep_cursor: the last key that the sweep has visited; empty at the start of a sweep.
         sweep_failures: the number of objects that the current sweep has failed to convert.

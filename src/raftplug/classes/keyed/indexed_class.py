@@ -41,7 +41,7 @@ class IndexedClass:
     def logged(self, flyweight: Flyweight, is_migrating: bool) -> Names:
         """Return the indexes of attributes that get no value from this code's `__init__` or `migrate`."""
         group, schema_versions = flyweight.group, flyweight.schema_versions
-        if not flyweight.steps.count:
+        if not flyweight.class_changes.count:
             return frozenset()
         of_new_objects = schema_versions.header(group.initial[0])["interface"]["attributes"]
         names = self._stored.intersection(of_new_objects)

@@ -13,8 +13,8 @@ from typing import Any
 
 from raftplug.classes import local_keys
 from raftplug.classes.evolution.history import recorded_types
+from raftplug.classes.keyed.class_changes import Upgrade
 from raftplug.classes.keyed.machine import KeyedMachine
-from raftplug.classes.keyed.steps import Upgrade
 from raftplug.classes.machine import ReplicatedMachine
 from raftplug.classes.tracking.current import here
 from raftplug.errors import MachineFailed
@@ -51,7 +51,7 @@ class InspectedMachine(KeyedMachine):
 
     def has_recorded_types(self) -> bool:
         """Return whether the class description that the group logged last includes type annotations."""
-        schema = self._steps.schema
+        schema = self._class_changes.schema
         return schema is not None and recorded_types(schema.interface) is not None
 
     def rehearse(self, key: str, at: ApplyContext) -> list[bytes]:

@@ -1,10 +1,10 @@
 """Applies log entries that change the class of all keyed objects: a new *schema* (class description) or version.
 
-Such an entry does not rewrite any row.  It records a step to be applied to the rows later (see steps.py), schedules a
-sweep, and computes the *template*: the initial state of new objects.
+Such an entry does not rewrite any row.  It records a class change to be applied to the rows later (see
+class_changes.py), schedules a sweep, and computes the *template*: the initial state of new objects.
 
 During a rollout, the schema of the next version is logged before that version is in effect.  New objects then start
-from `Steps.base`, the initial state of the version in effect, plus the additions from the logged schema.
+from `ClassChanges.base`, the initial state of the version in effect, plus the additions from the logged schema.
 """
 
 from __future__ import annotations
@@ -14,9 +14,9 @@ from typing import Any
 
 from raftplug.classes.evolution.schemas import ClassSchema, interface_at
 from raftplug.classes.keyed import sweep
+from raftplug.classes.keyed.class_changes import ClassChange, Upgrade
 from raftplug.classes.keyed.execution import PREFIX
 from raftplug.classes.keyed.flyweight import NEW_OBJECT, Flyweight, dump_as_template
-from raftplug.classes.keyed.steps import Step, Upgrade
 from raftplug.classes.store.store import Table
 from raftplug.classes.tracking.current import here
 from raftplug.inspection.foreign import short
@@ -64,17 +64,17 @@ class SchemaChange:
         self._flyweight = flyweight
         self._state = flyweight.state
         self._group = flyweight.group
-        self._steps = flyweight.steps
+        self._class_changes = flyweight.class_changes
         self._schema_versions = flyweight.schema_versions
         self._table = table
         self._trial = trial
 
     def adopt_schema(self, schema: ClassSchema, at: ApplyContext) -> None:
         """Make `schema`, from the log entry `at`, the group's schema.  Existing rows are converted later."""
-        if not self._steps.base:  # This is the group's first schema.
-            self._steps.base = self._group.initial
-        if self._steps.changes_objects(schema):
-            self._add_step(Step(schema, at.time_us))
+        if not self._class_changes.base:  # This is the group's first schema.
+            self._class_changes.base = self._group.initial
+        if self._class_changes.changes_objects(schema):
+            self._add_change(ClassChange(schema, at.time_us))
         self._start_objects_with(schema)
 
     def raise_version(self, at: ApplyContext, own_template: Callable[[], list[Any]]) -> None:
@@ -87,7 +87,7 @@ class SchemaChange:
         """
         group = self._group
         definition = self._state.definition
-        schema = self._steps.schema
+        schema = self._class_changes.schema
         upgrade = _upgrade_at(at)
         new_version = at.version - 1  # The state machine's version is the class's version plus one.
         self._try_migration(schema, upgrade)
@@ -104,8 +104,8 @@ class SchemaChange:
         if not is_latest_version:
             group.initial = dump_as_template(self._state, self._schema_versions)
             if schema is not None:
-                self._steps.base = group.initial
-                self._steps.set_latest(schema, self._state.interface)
+                self._class_changes.base = group.initial
+                self._class_changes.set_latest(schema, self._state.interface)
         elif schema is None:
             group.initial = own_template()
         else:
@@ -145,7 +145,7 @@ class SchemaChange:
     def _record_upgrade(self, schema: ClassSchema | None, upgrade: Upgrade) -> None:
         """Record a version upgrade as pending, until the background migration (the sweep) has converted all rows."""
         if schema is not None:
-            self._add_step(Step(schema, upgrade.time_us, upgrade))
+            self._add_change(ClassChange(schema, upgrade.time_us, upgrade))
             return
         # The group has no schema yet, so rows do not count the class changes that they have received.  Restart the
         # sweep from the first key, so that it applies this upgrade to every row.
@@ -155,20 +155,20 @@ class SchemaChange:
         group.sweep_cursor = ""
         group.sweep_failures = 0
 
-    def _add_step(self, step: Step) -> None:
-        """Record a step (a new schema or upgrade), and schedule the background sweep that applies it to all rows."""
+    def _add_change(self, change: ClassChange) -> None:
+        """Record a class change, and schedule the background sweep that applies it to all rows."""
         group = self._group
-        steps = self._steps
-        steps.add(step)
-        if not group.object_count and not step.upgrade:
-            # There are no rows to convert, so drop the step immediately.
-            steps.count_at_sweep_start = steps.count
-            steps.end_sweep()
+        changes = self._class_changes
+        changes.add(change)
+        if not group.object_count and not change.upgrade:
+            # There are no rows to convert, so drop the change immediately.
+            changes.count_at_sweep_start = changes.count
+            changes.end_sweep()
             return
         # A sweep in progress continues from its cursor, so that frequent deployments cannot keep it from finishing.
         if group.sweep_due is None:
             group.sweep_cursor = ""
-        due = step.time_us + sweep.PAUSE_US
+        due = change.time_us + sweep.PAUSE_US
         group.sweep_due = min(due, group.sweep_due or due)  # Do not postpone a batch that is due sooner.
 
     def _start_objects_with(self, schema: ClassSchema) -> None:
@@ -178,19 +178,19 @@ class SchemaChange:
         """
         state = self._state
         group = self._group
-        steps = self._steps
-        known_fields = steps.common.get("fields", {})
+        changes = self._class_changes
+        known_fields = changes.common.get("fields", {})
         if schema.version == group.version:
             interface = interface_at({"fields": known_fields}, schema, keeps_ahead=False)
             body = PREFIX.pack(schema.chain) + schema.initial
             group.initial = [self._schema_versions.number(schema.version, interface), body]
-            steps.base = group.initial
+            changes.base = group.initial
         else:
             # The schema's version is not in effect yet.  New objects will be migrated too, so they must start from
             # the old version's initial state.
             here.key = NEW_OBJECT
-            self._flyweight.read_body(*steps.base)
+            self._flyweight.read_body(*changes.base)
             state.shaper.apply_schema(schema, time_us=0)
             interface = state.interface | {"fields": known_fields | state.interface["fields"]}
             group.initial = dump_as_template(state, self._schema_versions)
-        steps.set_latest(schema, interface)
+        changes.set_latest(schema, interface)

@@ -1,7 +1,7 @@
 """Decodes only those instructions of a function that load or store a name, for a scan that merely looks for classes.
 
 Such a scan may read thousands of a library's functions, and `dis` would take most of its time.  The result is that of
-`steps.compiled`, without positions, and with one step for each run of other instructions.
+`instructions.compiled`, without positions, and with one instruction for each run of other instructions.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from types import CodeType
 from typing import Any, Final
 
-from raftplug.classes.scan.steps import SKIPPED, Step
+from raftplug.classes.scan.instructions import SKIPPED, Instruction
 
 # The low bits of these instructions' arguments are flags, and the others are the index of a name.
 _FLAG_BITS: Final = {
@@ -29,8 +29,8 @@ _LOAD_CONST: Final = dis.opmap["LOAD_CONST"]
 _NOWHERE: Final = (0, None)
 
 
-def references(code: CodeType) -> Iterator[Step]:
-    """Yield the steps that refer to a global, an attribute, a module, a variable or a set constant, and some others."""
+def references(code: CodeType) -> Iterator[Instruction]:
+    """Yield the instructions that refer to a global, attribute, module, variable or set constant, and some others."""
     variables = list(dict.fromkeys(code.co_varnames + code.co_cellvars)) + list(code.co_freevars)
     raw = code.co_code
     extension = 0
@@ -53,5 +53,5 @@ def references(code: CodeType) -> Iterator[Step]:
         else:
             continue
         follows_reference = value is not None
-        yield Step(dis.opname[op], 0, _NOWHERE, arg, value)
-    yield Step("NOP", 0, _NOWHERE)
+        yield Instruction(dis.opname[op], 0, _NOWHERE, arg, value)
+    yield Instruction("NOP", 0, _NOWHERE)

@@ -12,8 +12,8 @@ from typing import Any, NamedTuple
 from raftplug import codec
 from raftplug.classes.evolution import schemas, undeclared
 from raftplug.classes.evolution.schemas import PRIVATE_PREFIX, ClassSchema, Defaults, Interface
+from raftplug.classes.keyed.class_changes import ClassChanges
 from raftplug.classes.keyed.group import GroupState
-from raftplug.classes.keyed.steps import Steps
 from raftplug.classes.stored.values import Body, BodyDecoder, Instance, Pairs
 
 
@@ -67,36 +67,36 @@ def conversions(head: dict[str, Any]) -> dict[int, Conversion]:
     `head` is the decoded metadata of a snapshot of a group that stores one object per key.
     """
     group = GroupState.from_plain(head["objects"])
-    steps = Steps(head.get("steps"))
+    changes = ClassChanges(head.get("steps"))
     headers = {number: codec.decode(header) for number, header in head["editions"][0]}
     template_number, _ = group.initial
     newest = headers[template_number]["interface"]
-    return {number: _conversion(header, newest, group, steps) for number, header in headers.items()}
+    return {number: _conversion(header, newest, group, changes) for number, header in headers.items()}
 
 
-def _conversion(header: dict[str, Any], newest: Interface, group: GroupState, steps: Steps) -> Conversion:
+def _conversion(header: dict[str, Any], newest: Interface, group: GroupState, changes: ClassChanges) -> Conversion:
     """Work out what must be added to the objects that were stored with the class description `header`.
 
     Args:
         header: the class version, and the attribute and field names (the *interface*), of those objects.
         newest: the attribute and field names of a newly created object.
         group: the group's metadata, including its current class version.
-        steps: the logged class changes that have not been applied to all objects yet.
+        changes: the logged class changes that have not been applied to all objects yet.
     """
     version = header["version"]
     attributes = schemas.attributes_of(header["interface"])
     fields = schemas.fields_of(header["interface"])
     required = header["interface"].get("required", {})
     needs_class = version < group.version and group.needs_migrate
-    if not steps.count:
+    if not changes.count:
         # The group has never logged a schema, so the snapshot has no values for anything that an object lacks.  They
         # come from the code that loads the object, so converting such an object requires the class.
         return Conversion(version, [], needs_class or _lacks_names(attributes, fields, newest))
 
     additions = []
     interface = header["interface"]
-    for step in steps.after(header.get("steps", 0)):
-        schema = step.schema
+    for change in changes.after(header.get("steps", 0)):
+        schema = change.schema
         if schema.version <= group.version:
             interface = interface | {undeclared.SUPERSEDED: undeclared.superseded(interface, schema.interface)}
         added = [name for name in schema.interface["attributes"] if name not in attributes]

@@ -12,9 +12,9 @@ from raftplug import codec
 from raftplug.base.constants import POSTPONED
 from raftplug.classes import bare, calls
 from raftplug.classes.evolution import history, undeclared
+from raftplug.classes.keyed.class_changes import ClassChanges
 from raftplug.classes.keyed.execution import PREFIX
 from raftplug.classes.keyed.group import GroupState
-from raftplug.classes.keyed.steps import Steps
 from raftplug.classes.ledger.claims import claim_in
 from raftplug.classes.ledger.ledger import has_claims
 from raftplug.classes.snapshots import FORMAT
@@ -152,7 +152,7 @@ class Contents:
             self._version = group.version
             self._failure = group.failure
             self._conversions = conversions(head)
-            self._aliases = Steps(head.get("steps")).common.get(history.USAGE, {}).get("aliases", {})
+            self._aliases = ClassChanges(head.get("steps")).common.get(history.USAGE, {}).get("aliases", {})
             self.count = group.object_count
             return
         # A single instance comes after the rows with idempotency records and outbox messages, so skip those rows.

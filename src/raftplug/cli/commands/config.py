@@ -29,7 +29,7 @@ from raftplug.transport.key_policy import unsigned
 from raftplug.transport.message_size import room_in_messages
 from raftplug.transport.servers import transport_url
 from raftplug.urls import url_hint
-from raftplug.wire.client_key import grant_in
+from raftplug.wire.client_key import permissions_in
 from raftplug.wire.cluster_key import Key, cluster_keys, read_key_file, refuse_client_key
 
 _NO_ID: Final = "id-of-the-node"  # Placeholder for a missing node id, used to recognize errors that depend on the id.
@@ -174,7 +174,7 @@ class _Check:
         with contextlib.suppress(RaftplugError):  # `_keys` reports the error.
             if not config.has("data_dir"):
                 given = read_key_file(config.get("key_file")) if config.has("key_file") else None
-                return grant_in(cluster_keys(given)) is not None
+                return permissions_in(cluster_keys(given)) is not None
         return False
 
     def _read_options(self) -> None:

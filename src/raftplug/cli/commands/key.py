@@ -18,7 +18,7 @@ from raftplug.storage.filesystem import create, sync
 from raftplug.system import IS_POSIX, sync_all
 from raftplug.wire.client_key import ClientKey, derive
 from raftplug.wire.cluster_key import ENCRYPT, FILE_SUFFIX, INSTALL, cluster_keys, read_key_file
-from raftplug.wire.grant import Grant
+from raftplug.wire.permissions import Permissions
 
 
 @click.command("key")
@@ -55,7 +55,7 @@ def command(file: Path, client: str | None = None, source: str | None = None, **
     text, what = f"{ENCRYPT}{secrets.token_hex(32)}", "an encrypting cluster key"
     if client is not None or source is not None or any(rights.values()):
         key = _client_key(client, source, rights)
-        text, what = key.text(), f"the client key {key.grant!r}"
+        text, what = key.text(), f"the client key {key.permissions!r}"
     try:
         _write_new(file, f"{text}\n".encode())
     except FileExistsError:
@@ -78,7 +78,7 @@ def _client_key(name: str | None, source: str | None, rights: dict[str, tuple[st
     if check_id(name, "name") in parent.revoked:
         raise InvalidArgument(f"the name {name!r} is revoked: choose another")
     rules = {f"{each if each == '*' else check_group(each)}={right}" for right in rights for each in rights[right]}
-    return derive(parent, Grant("+".join([name, *sorted(rules)])))
+    return derive(parent, Permissions("+".join([name, *sorted(rules)])))
 
 
 def _write_new(path: Path, data: bytes) -> None:

@@ -6,12 +6,12 @@ acts as follows:
 | the voters' clocks                                | the leader                                                    |
 |---------------------------------------------------|---------------------------------------------------------------|
 | too few are far off or unknown to outvote it      | logs its own time                                             |
-| some are unknown, as after startup or a step      | waits briefly for measurements, then logs its own time        |
+| some are unknown, as after startup or a jump      | waits briefly for measurements, then logs its own time        |
 | they outvote it                                   | transfers leadership; if that fails, logs the majority's time |
 | no majority agrees on any time                    | logs its own time, and `status` reports the problem           |
 
-A *step* is a jump of this node's wall clock, which invalidates the measurements in `clocks`.  A leader whose state
-machine does not use the time never waits or transfers leadership.
+A jump of this node's wall clock invalidates the measurements in `clocks`.  A leader whose state machine does not use
+the time never waits or transfers leadership.
 
 So clock problems never stop a group for long.  An outvoted node still campaigns, since no other may be able to win.
 """
@@ -25,7 +25,7 @@ from typing import Final, NamedTuple
 
 from raftplug.base.constants import LEADER
 from raftplug.base.ids import Id
-from raftplug.node.peers.clocks import FAR_US, STEP_US, Clocks
+from raftplug.node.peers.clocks import FAR_US, JUMP_US, Clocks
 from raftplug.node.peers.peers import Peers
 from raftplug.problems import Problem
 from raftplug.replica.driver import Driver
@@ -122,7 +122,7 @@ class Timekeeper:
         """
         raft = driver.raft
         driver.leadership.logged_us()  # Sets `elected_us` if the election was won in this loop iteration.
-        began = max(driver.leadership.elected_us, self._clocks.stepped_at)
+        began = max(driver.leadership.elected_us, self._clocks.jumped_at)
         if raft.now >= began + _MAX_WAIT_TIMEOUTS * self._timeout_us:
             return False
         if is_outvoted:
@@ -200,7 +200,7 @@ class Timekeeper:
         after = self._clocks.differences.get(source)
         if after is None:
             return
-        has_changed = before is None or abs(after - before) > STEP_US
+        has_changed = before is None or abs(after - before) > JUMP_US
         if not has_changed:
             return
         self._wake_waiting()

@@ -8,9 +8,9 @@ from raftplug.base import operations as ops
 from raftplug.base.constants import FRAGMENT, REQUEST, ItemKind, MessageKind
 from raftplug.core import decode
 from raftplug.wire import administration as admin
+from raftplug.wire.flow_control import kind_in
 from raftplug.wire.frames import Item
-from raftplug.wire.grant import Grant, Right
-from raftplug.wire.lanes import kind_in
+from raftplug.wire.permissions import Permissions, Right
 
 _QUERIES: Final = (ops.Ask, ops.Await)
 OF_REQUESTS: Final[dict[type, Right]] = {
@@ -40,14 +40,14 @@ def right_for(operation: ops.Operation, machine: Any) -> Right:
     return OF_REQUESTS.get(type(request)) or Right.CLUSTER
 
 
-def may_send(grant: Grant, item: Item) -> bool:
-    """Return whether a client whose key has the rights in `grant` may send this message (`item`)."""
+def may_send(permissions: Permissions, item: Item) -> bool:
+    """Return whether a client whose key has these `permissions` may send this message (`item`)."""
     # A fragment is part of a large message, which could be a leader's log entries.  So check the kind of that message:
     # only requests are allowed, and kind 0, which merely asks the receiver to acknowledge fragments.
     if item.kind == FRAGMENT:
         return kind_in(item.body) in (REQUEST, 0)
     right = OF_ITEMS.get(item.kind, Right.CLUSTER)
-    return right is None or grant.allows(item.group, right)
+    return right is None or permissions.allows(item.group, right)
 
 
 def _needs_write(machine: Any, query: bytes) -> bool:

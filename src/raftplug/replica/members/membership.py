@@ -283,23 +283,23 @@ class Membership:
         """Take the next step for a node that asks to join.  The node repeats the request until it is admitted."""
         if is_client(caller.source):
             raise InvalidArgument(requests.ONLY_NODES)
-        step = self._replacement.join(caller.source, directory_id)
-        if step.change is not None:
-            target = plan(self._raft.configuration, step.change.action, step.change.ids)
+        decision = self._replacement.join(caller.source, directory_id)
+        if decision.change is not None:
+            target = plan(self._raft.configuration, decision.change.action, decision.change.ids)
             self._begin(target, directory_ids={caller.source: directory_id})
-        caller.reply(OK, [step.state.value, step.reason])
+        caller.reply(OK, [decision.state.value, decision.reason])
 
     def _renew(self, caller: RemoteCaller, id: Id, index: int) -> None:
         """Take the next step of an operator's request to let a new data directory take over a member's id."""
         raft = self._raft
         now = raft.configuration
-        step = self._replacement.renew(as_known(id, now.members()))
-        if step.state == requests.JoinState.ADMITTED:
+        decision = self._replacement.renew(as_known(id, now.members()))
+        if decision.state == requests.JoinState.ADMITTED:
             _reply_with_members(caller, now, raft.configuration_index)
             return
-        if step.change is not None and index == raft.configuration_index:
-            self._begin(plan(now, step.change.action, step.change.ids), directory_ids={})
-        caller.reply(MOVED, step.reason)  # The client asks again.
+        if decision.change is not None and index == raft.configuration_index:
+            self._begin(plan(now, decision.change.action, decision.change.ids), directory_ids={})
+        caller.reply(MOVED, decision.reason)  # The client asks again.
 
     def apply(self, index: int) -> None:
         """Apply the configuration committed at `index`, and respond to the callers whose change it completes.

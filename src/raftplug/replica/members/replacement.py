@@ -36,7 +36,7 @@ _RESTORING: Final = {b"add": Action.ADD, b"witness": Action.WITNESS}
 _SILENT_TIMEOUTS: Final = 3  # Election timeouts of silence after which a data directory counts as lost.
 
 
-class Step(NamedTuple):
+class Decision(NamedTuple):
     """The response to a request: its state, a reason to show the operator, and any change to start now."""
 
     state: JoinState
@@ -44,10 +44,10 @@ class Step(NamedTuple):
     change: Change | None = None
 
 
-_CHANGING: Final = Step(JoinState.WAITING, "a membership change is in progress")
+_CHANGING: Final = Decision(JoinState.WAITING, "a membership change is in progress")
 # `Membership` logs the caller's directory id with any change that a join makes.  To log only the id, add no members.
 _PIN_DIRECTORY: Final = _CHANGING._replace(change=Change(Action.ADD, ids=()))
-_OBSERVING: Final = Step(JoinState.WAITING, "the leader checks whether the previous data directory still answers")
+_OBSERVING: Final = Decision(JoinState.WAITING, "the leader checks whether the previous data directory still answers")
 
 
 def role_of(configuration: Configuration, id: Id) -> bytes:
@@ -67,7 +67,7 @@ class Replacement:
         self._liveness = liveness
         self._timeout_us = liveness.timeout_us
 
-    def join(self, id: Id, directory_id: bytes) -> Step:
+    def join(self, id: Id, directory_id: bytes) -> Decision:
         """Return the next step for node `id`, which asks to be a member with the data directory `directory_id`.
 
         The node repeats its request until it is admitted.  An unknown id is added to the group.  If the id belongs to a
@@ -83,7 +83,7 @@ class Replacement:
             return self._add(id)
         pinned = current.directory_ids.get(id)
         if pinned == directory_id:
-            return Step(JoinState.ADMITTED)
+            return Decision(JoinState.ADMITTED)
         if pinned is None and id in current.learners:
             # An operator has added this learner, and no directory is logged for it yet, so log the caller's.  That is
             # safe even if another process uses the same id: a learner does not vote, and is promoted only once its
@@ -103,7 +103,7 @@ class Replacement:
             return _OBSERVING
         return self._vacate(id)
 
-    def renew(self, id: Id) -> Step:
+    def renew(self, id: Id) -> Decision:
         """Return the next step of an operator's request to let a new data directory take over a member's id.
 
         Nothing changes if the member's current directory responds, so the request can safely be repeated.
@@ -119,11 +119,11 @@ class Replacement:
         if id == raft.id or id not in current.directory_ids:
             # There is nothing to replace.  Either the member is this leader, whose directory evidently works, or no
             # directory is logged for the member, so that any directory can take its id.
-            return Step(JoinState.ADMITTED)
+            return Decision(JoinState.ADMITTED)
         probe = self._liveness.probe(id)
         if id in self._liveness.answering(probe.began):
             self._liveness.end(id)
-            return Step(JoinState.ADMITTED)
+            return Decision(JoinState.ADMITTED)
         if probe.lasted < _SILENT_TIMEOUTS * self._timeout_us:
             return _OBSERVING
         self._liveness.end(id)
@@ -133,7 +133,7 @@ class Replacement:
         raft = self._raft
         return raft.commit < raft.configuration_index or bool(raft.configuration.outgoing)
 
-    def _add(self, id: Id) -> Step:
+    def _add(self, id: Id) -> Decision:
         """Add the node in the role that its id had before.  A new id becomes a voter."""
         role = self._raft.configuration.departed.get(str(id), b"add")
         # Refuse a node that an operator removed.  Otherwise it would rejoin whenever a supervisor restarts it.
@@ -142,7 +142,7 @@ class Replacement:
         action = _RESTORING.get(role, Action.LEARN)
         return _CHANGING._replace(change=Change(action, (id,)))
 
-    def _vacate(self, id: Id) -> Step:
+    def _vacate(self, id: Id) -> Decision:
         """Return the step that removes the member, or wait if the other members could not commit the removal.
 
         A removal takes effect as soon as it is logged.  If it stayed uncommitted, a quorum would be harder to reach
@@ -151,6 +151,6 @@ class Replacement:
         raft = self._raft
         others = self._liveness.answering(raft.now - self._timeout_us) - {id}
         if not raft.configuration.has_quorum(others):
-            return Step(JoinState.WAITING, f"the reachable members do not form a quorum without {id}")
+            return Decision(JoinState.WAITING, f"the reachable members do not form a quorum without {id}")
         _logger.warning("group %s: the data directory of %s does not answer, and is replaced", self._group, id)
         return _CHANGING._replace(change=Change(Action.VACATE, (id,)))

@@ -22,7 +22,7 @@ from raftplug.replica.snapshots.compaction import Compaction
 from raftplug.replica.snapshots.snapshots import Snapshots
 from raftplug.storage.interface import StoredSnapshot
 from raftplug.storage.snapshot_transfer import fields_of
-from raftplug.wire.cut import LEASE_MS, MAX_PAUSE_MS, Pause, Readiness, Step, Taking
+from raftplug.wire.cut import LEASE_MS, MAX_PAUSE_MS, Pause, Phase, Readiness, Taking
 
 if TYPE_CHECKING:
     from raftplug.core import Future, Leadership, Requester
@@ -53,7 +53,7 @@ class _Cut:
 
 
 class Cuts:
-    """Carries out the steps of consistent cuts.  Event loop thread only.
+    """Carries out the phases of consistent cuts.  Event loop thread only.
 
     Args:
         context: the objects shared by the parts of a replica.
@@ -85,23 +85,23 @@ class Cuts:
         self._cuts: dict[bytes, _Cut] = {}
         compaction.on_progress = self._advance
 
-    def step(self, id: bytes, step: Step, pause_ms: int) -> Any:
-        """Carry out one step of the cut with this id, and return the group's row of the response."""
+    def run_phase(self, id: bytes, phase: Phase, pause_ms: int) -> Any:
+        """Carry out one phase of the cut with this id, and return the group's row of the response."""
         self._context.touch()
         self._forget_expired()
-        if step is Step.CHECK:
+        if phase is Phase.CHECK:
             return self._check()
-        if step is Step.END:
+        if phase is Phase.END:
             self._forget(id)
             return None
-        if step in (Step.KEEP, Step.RESUME) and id not in self._cuts:
+        if phase in (Phase.KEEP, Phase.RESUME) and id not in self._cuts:
             return None
         cut = self._renew(id)
-        if step is Step.PAUSE:
+        if phase is Phase.PAUSE:
             self._pause(cut, pause_ms)
-        elif step is Step.RESUME:
+        elif phase is Phase.RESUME:
             self._resume(cut)
-        elif step is Step.TAKE:
+        elif phase is Phase.TAKE:
             try:
                 return self._take(cut)
             except InvalidArgument as error:

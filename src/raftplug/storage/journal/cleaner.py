@@ -102,7 +102,7 @@ class Cleaner:
         return pairs.total_bytes - sum(2 * pairs.file_bytes(pair) for pair in range(pairs.oldest_on_disk, pairs.oldest))
 
     def _spare_bytes(self) -> int:
-        return 2 * _SPARE_PAIRS * self._pairs.lanes[0].size
+        return 2 * _SPARE_PAIRS * self._pairs.sides[0].size
 
     def rows_to_move(self, transaction: Sequence[Put | Delete], last_sequence: int) -> tuple[list[Put], int]:
         """Return live rows to rewrite along with a transaction, and the oldest pair needed once they are durable.
@@ -193,16 +193,16 @@ class Cleaner:
         end = min((first for later, first in pairs.first_sequence.items() if later > pair), default=last_sequence + 1)
         missing = set(range(pairs.first_sequence[pair], end))
         copied: set[int] = set()
-        for lane in (0, 1):
+        for side in (0, 1):
             try:
                 with pairs.lock, os_errors(pairs.where, "read"):
-                    data = self._files.read(name_of(pair, lane))
+                    data = self._files.read(name_of(pair, side))
             except StorageFailed:
                 continue  # Its records count as missing, so its rows are read one by one below.
-            for record in records(data, pairs.headers[pair, lane].seed):
+            for record in records(data, pairs.headers[pair, side].seed):
                 missing.discard(record.sequence)
                 for is_put, table, name, number, _, value_start, value_end in changes(data, record):
-                    place = place_of(pair, lane, value_start)
+                    place = place_of(pair, side, value_start)
                     if is_put and self._index.is_live(table, name, number, place):
                         copied.add(place)
                         yield Put(TABLES[table], name.decode(), number, data[value_start:value_end])

@@ -1,6 +1,6 @@
 """The journal's in-memory index, which maps each live row to the location of its newest value.
 
-A row has the key (table, name, number).  Its *place* is one integer that encodes the value's pair of files, its lane
+A row has the key (table, name, number).  Its *place* is one integer that encodes the value's pair of files, its side
 (which of the two files) and its offset.  Startup builds the index by applying all records in order.
 
 *Large* rows hold log entries and snapshot pieces.  They are numerous or long, so the index keeps only their places.
@@ -30,20 +30,20 @@ _LARGE: Final = frozenset(map(TABLES.index, LARGE_TABLES))
 _ROW_BYTES: Final = 64  # Approximate size of a row in a record, without its value.
 _HASH_BYTES: Final = 8
 
-# A place has the offset in its lowest bits, then one bit for the lane, and then the pair.
-_LANE_SHIFT: Final = 32
+# A place has the offset in its lowest bits, then one bit for the side, and then the pair.
+_SIDE_SHIFT: Final = 32
 _PAIR_SHIFT: Final = 33
-_OFFSET_MASK: Final = (1 << _LANE_SHIFT) - 1
+_OFFSET_MASK: Final = (1 << _SIDE_SHIFT) - 1
 
 
-def place_of(pair: int, lane: int, offset: int) -> int:
-    """Pack a pair number, lane and file offset into one integer, a place.  Later pairs have greater places."""
-    return pair << _PAIR_SHIFT | lane << _LANE_SHIFT | offset
+def place_of(pair: int, side: int, offset: int) -> int:
+    """Pack a pair number, side and file offset into one integer, a place.  Later pairs have greater places."""
+    return pair << _PAIR_SHIFT | side << _SIDE_SHIFT | offset
 
 
 def split_place(place: int) -> tuple[int, int, int]:
-    """Return the pair, lane and offset of a place."""
-    return place >> _PAIR_SHIFT, place >> _LANE_SHIFT & 1, place & _OFFSET_MASK
+    """Return the pair, side and offset of a place."""
+    return place >> _PAIR_SHIFT, place >> _SIDE_SHIFT & 1, place & _OFFSET_MASK
 
 
 class _Small(NamedTuple):
@@ -145,9 +145,9 @@ class Index:
 
     # ----------------------------------------------------------------- changes
 
-    def apply_record(self, data: bytes, record: Record, pair: int, lane: int) -> None:
+    def apply_record(self, data: bytes, record: Record, pair: int, side: int) -> None:
         """Apply the changes of a record in `data`, the content of a file."""
-        self.apply(changes(data, record), data, place_of(pair, lane, 0))
+        self.apply(changes(data, record), data, place_of(pair, side, 0))
 
     def apply(self, changes: Iterable[Change], data: bytes, base: int) -> None:
         """Apply changes whose offsets are relative to `data`.  `base` is the place (file position) of `data[0]`."""

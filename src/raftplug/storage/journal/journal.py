@@ -1,7 +1,7 @@
 """The journal: a transactional store of rows that needs one write and one sync for each transaction.
 
-Each transaction is appended as a *record* with a sequence number.  Records alternate between the two files, or *lanes*,
-of a *pair*: even numbers go into lane 0, and odd numbers into lane 1.  A single file that lost its end would look like
+Each transaction is appended as a *record* with a sequence number.  Records alternate between the two files, or *sides*,
+of a *pair*: even numbers go into side 0, and odd numbers into side 1.  A single file that lost its end would look like
 an earlier valid state.  With two files, the sequence numbers in the other file reveal the loss.  When a pair is full,
 writing continues in the next pair.  Each record names the oldest and the newest pair that are needed, so startup also
 detects missing files.
@@ -48,7 +48,7 @@ from raftplug.storage.rows import Delete, Put, Transactional
 _REMOVED_PAIRS: Final = 2  # The most obsolete pairs to remove per transaction.
 _EARLY_REMOVAL_BYTES: Final = 4 << 20  # Remove pairs without large rows immediately if that frees more than this.
 _BOOKMARKED_BYTES: Final = 64 << 20  # A smaller journal gets no bookmark: startup reads and checks all of it.
-# While space is short, a record this large avoids a lane that is ahead of the other by twice as much.
+# While space is short, a record this large avoids a side that is ahead of the other by twice as much.
 _BALANCED_BYTES: Final = 256 << 10
 _stamp = partial(tuple.__new__, Stamp)  # Faster than `Stamp(...)`; every transaction creates one.
 _record = partial(tuple.__new__, Record)
@@ -155,8 +155,8 @@ class Journal(Transactional):
             for name in names:
                 if name.startswith(FILE_NAME + ".") and pair_of.get(name, 0) not in needed:
                     self._files.remove(name)
-            for (pair, lane), data in self._held.items():
-                name = name_of(pair, lane)
+            for (pair, side), data in self._held.items():
+                name = name_of(pair, side)
                 try:
                     self._files.create(name + ".new", len(data), {0: data})
                     self._files.rename(name + ".new", name)
@@ -301,16 +301,16 @@ class Journal(Transactional):
                 pairs.wait_for_next()
         body, places = core.encode_changes(changes, TABLE)
         if len(body) >= _BALANCED_BYTES and pairs.scarce_bytes is not None:
-            self._skip_fuller_lane()
+            self._skip_fuller_side()
 
-        sequence, lane, start, header = self._next_position()
+        sequence, side, start, header = self._next_position()
         needed = start + written_bytes(start, len(body)) + reserve
         if needed > header.size:
             if reserve <= LINK_BYTES:
                 raise DiskFull(f"{self.where}: no space left on the disk, and the reserve is used up: free some space")
             # Add one block for the new file's header, and one because the record's padding may differ there.
             self._switch_pair(needed - start + 2 * BLOCK)
-            sequence, lane, start, header = self._next_position()
+            sequence, side, start, header = self._next_position()
         elif pairs.newest == pairs.current and start <= header.size // 2 < needed:
             # The file is half full.  Start creating the next pair now, so that it is ready in time.
             self._start_next_pair(needed - start)
@@ -320,29 +320,29 @@ class Journal(Transactional):
         stamp = _stamp((sequence, previous, oldest, pairs.newest, pairs.first_sequence[oldest], self._index.digest))
         data, checksum = core.encode_record(body, header.seed, start, stamp)
         end = start + RECORD_BYTES + len(body)
-        self._write(self.written[1 + lane], data, start, end)
+        self._write(self.written[1 + side], data, start, end)
 
         with pairs.lock:
-            self._index.apply(places, body, place_of(pairs.current, lane, start + RECORD_BYTES))
+            self._index.apply(places, body, place_of(pairs.current, side, start + RECORD_BYTES))
         self._last = _record((sequence, stamp, checksum, start, end))
-        pairs.ends[lane] = end
+        pairs.ends[side] = end
         pairs.first_sequence.setdefault(pairs.current, sequence)
 
-    def _skip_fuller_lane(self) -> None:
-        """Write an empty record if the next record would otherwise go into a lane that is much fuller than the other.
+    def _skip_fuller_side(self) -> None:
+        """Write an empty record if the next record would otherwise go into a side that is much fuller than the other.
 
-        A pair is full once either lane is.  So large and small records in turn would leave half of each pair unused.
+        A pair is full once either side is.  So large and small records in turn would leave half of each pair unused.
         """
-        _, lane, _, _ = self._next_position()
+        _, side, _, _ = self._next_position()
         ends = self._pairs.ends
-        if ends[lane] - ends[1 - lane] > 2 * _BALANCED_BYTES:
+        if ends[side] - ends[1 - side] > 2 * _BALANCED_BYTES:
             self._append((), self._pairs.reserve_bytes)
 
     def _next_position(self) -> tuple[int, int, int, Header]:
-        """Return the next record's sequence number, lane (which of the two files), offset, and that file's header."""
+        """Return the next record's sequence number, side (which of the two files), offset, and that file's header."""
         sequence = self._last.sequence + 1
-        lane = sequence & 1
-        return sequence, lane, self._pairs.ends[lane], self._pairs.lanes[lane]
+        side = sequence & 1
+        return sequence, side, self._pairs.ends[side], self._pairs.sides[side]
 
     def _write(self, name: str, data: bytes, start: int, end: int) -> None:
         """Write and sync `data`: a record that lies at [start, end) of a file, and its identifier in the next block."""
@@ -392,7 +392,7 @@ class Journal(Transactional):
             group,
             (TABLE["log"], TABLE["state"]),
             *state,
-            lanes=[(end, header.size, header.seed) for end, header in zip(pairs.ends, pairs.lanes, strict=True)],
+            sides=[(end, header.size, header.seed) for end, header in zip(pairs.ends, pairs.sides, strict=True)],
             stamp=last.stamp._replace(oldest=pairs.oldest, newest=pairs.newest, begins=begins),
             checksum=last.checksum,
             digest=self._index.digest ^ state_hash,
@@ -404,8 +404,8 @@ class Journal(Transactional):
 
     def write_tail(self, encoded: tuple[int, int, int, bytes]) -> None:
         """Write and sync a transaction encoded by the fast path (`begin_tail`).  Raises the same errors as `apply`."""
-        lane, start, end, data = encoded
-        self._write(self.written[1 + lane], data, start, end)
+        side, start, end, data = encoded
+        self._write(self.written[1 + side], data, start, end)
         self._tail.written()
         pairs = self._pairs
         if pairs.oldest_on_disk != pairs.oldest:  # The record just written no longer lists the obsolete pairs.
@@ -436,11 +436,11 @@ class Journal(Transactional):
             return
         pair = self._pairs.current
         rows, state = self._tail.take()
-        for first, lane, offset, length in rows:
-            self._index.put(TABLE["log"], self._tail_name, first, place_of(pair, lane, offset), length)
+        for first, side, offset, length in rows:
+            self._index.put(TABLE["log"], self._tail_name, first, place_of(pair, side, offset), length)
         if rows:
-            lane, offset, change, value_start = state
-            place = place_of(pair, lane, offset)
+            side, offset, change, value_start = state
+            place = place_of(pair, side, offset)
             self._index.put_small(TABLE["state"], self._tail_name, 0, change[value_start:], place, change)
 
     # ------------------------------------------------------- new and old pairs
@@ -562,9 +562,9 @@ class Journal(Transactional):
         """
         with self._pairs.lock, os_errors(self.where, "looked at"):
             names = set(self._files.names())
-            for pair, lane in self._pairs.headers:
-                if name_of(pair, lane) not in names:
-                    path = self._pairs.path_of(pair, lane)
+            for pair, side in self._pairs.headers:
+                if name_of(pair, side) not in names:
+                    path = self._pairs.path_of(pair, side)
                     raise StorageFailed(f"{path} was deleted or moved by another process while it was in use")
 
     def durable_records(self) -> dict[Header, range]:
@@ -653,7 +653,7 @@ class Journal(Transactional):
         headers = [header for header in pairs.headers.values() if stamp.oldest <= header.number <= stamp.newest]
         first_sequence = [(pair, first) for pair, first in pairs.first_sequence.items() if pair >= stamp.oldest]
         with pairs.lock, contextlib.suppress(OSError):
-            names = [name_of(header.number, header.lane) for header in headers]
+            names = [name_of(header.number, header.side) for header in headers]
             write_bookmark(self._files, names, [self._last.checksum, first_sequence, headers, self._index.plain()])
 
     def forked(self) -> None:

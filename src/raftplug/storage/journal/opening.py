@@ -1,6 +1,6 @@
 """Reads a journal at startup: finds its records, builds the index, and decides whether the result can be trusted.
 
-Each transaction is a record with a sequence number.  Records alternate between the two files, or *lanes*, of a *pair*,
+Each transaction is a record with a sequence number.  Records alternate between the two files, or *sides*, of a *pair*,
 and the newest record says which pairs the journal consists of.
 
 Each write begins only after the previous write was synced.  So a crash can tear only the newest record, and a missing
@@ -54,9 +54,9 @@ Progress = Callable[[int, int], None]
 """Called with the number of bytes read so far, and the approximate total."""
 
 
-def name_of(pair: int, lane: int) -> str:
+def name_of(pair: int, side: int) -> str:
     """Return the name of a segment file."""
-    return f"{FILE_NAME}.{pair:06d}.{'ab'[lane]}"
+    return f"{FILE_NAME}.{pair:06d}.{'ab'[side]}"
 
 
 def is_unfinished(files: Files) -> bool:
@@ -73,8 +73,8 @@ def pairs_of(names: list[str]) -> dict[str, int]:
     """Return the segment files among `names`, each with the number of its pair."""
     found = {}
     for name in names:
-        number, _, lane = name.removeprefix(FILE_NAME + ".").partition(".")
-        if lane in ("a", "b") and number.isdecimal() and name == name_of(int(number), "ab".index(lane)):
+        number, _, side = name.removeprefix(FILE_NAME + ".").partition(".")
+        if side in ("a", "b") and number.isdecimal() and name == name_of(int(number), "ab".index(side)):
             found[name] = int(number)
     return found
 
@@ -84,17 +84,17 @@ class _Pair:
     """What was read from the two files of a pair.
 
     Attributes:
-        headers, data: each file's header and content, by lane.  Missing files and invalid headers are left out.
-        records: (sequence number, lane, record) for both files, in ascending order.
+        headers, data: each file's header and content, by side.  Missing files and invalid headers are left out.
+        records: (sequence number, side, record) for both files, in ascending order.
         highest_identified: the greatest sequence number found in an identifier (the trailer after a record).
-        restored_lanes: the lanes in which a record was restored from its identifier, so `data` differs from the disk.
+        restored_sides: the sides in which a record was restored from its identifier, so `data` differs from the disk.
     """
 
     headers: dict[int, Header] = field(default_factory=dict)
     data: dict[int, bytes] = field(default_factory=dict)
     records: list[tuple[int, int, Record]] = field(default_factory=list)
     highest_identified: int = 0
-    restored_lanes: set[int] = field(default_factory=set)
+    restored_sides: set[int] = field(default_factory=set)
 
 
 class Opened:
@@ -112,8 +112,8 @@ class Opened:
         pair: the pair that contains the newest record.
         first_sequence: the first sequence number in each pair that has records; the oldest pair is always included.
         ends: the end offset of the last record in each of the two files of `pair`.
-        headers: the headers of all segment files, by pair and lane.
-        held: the corrected content of the files that `Journal.begin` must rewrite, by pair and lane.  These are the
+        headers: the headers of all segment files, by pair and side.
+        held: the corrected content of the files that `Journal.begin` must rewrite, by pair and side.  These are the
             files of `pair`, and any file with a restored record or a new header.
         lost: the sequence numbers of corrupt records.  The newest values of all small rows are still known.
         damaged: the name of the file that contained the records in `lost`.
@@ -141,7 +141,7 @@ class Opened:
         self.broken: list[str] = []
         self._files = files
         self._path = path
-        self._last_in_lane: dict[int, Record] = {}  # The last record in each file of `pair`.
+        self._last_in_side: dict[int, Record] = {}  # The last record in each file of `pair`.
         self._may_break_below = 0  # Only files in pairs older than this one may be accepted as `broken`.
         self._unindexed: tuple[bytes, Record, int, int] | None = None  # `last`, until its changes are in `index`.
         self._check_format(accepts_broken=is_quick)
@@ -168,7 +168,7 @@ class Opened:
         checksum, first_sequence, headers, index = state
         pair, first = max(first_sequence)
         found = self._read_pair(pair)
-        if len(found.data) < 2 or found.restored_lanes or not found.records:
+        if len(found.data) < 2 or found.restored_sides or not found.records:
             return False
         _, _, last = found.records[-1]
         if last.checksum != checksum:  # The bookmark was written at a different point in the journal.
@@ -176,11 +176,11 @@ class Opened:
         if len(found.records) != last.sequence + 1 - first:  # A record is corrupt, or was left behind by a crash.
             return False
         self.first_sequence = dict(first_sequence)
-        self.headers = {(header.number, header.lane): header for header in map(Header._make, headers)}
+        self.headers = {(header.number, header.side): header for header in map(Header._make, headers)}
         self.index.load(index)
-        for _, lane, record in found.records:
-            self._advance_to(pair, lane, record)
-        self.held = {(pair, lane): self._with_clean_end(lane, data) for lane, data in found.data.items()}
+        for _, side, record in found.records:
+            self._advance_to(pair, side, record)
+        self.held = {(pair, side): self._with_clean_end(side, data) for side, data in found.data.items()}
         return True
 
     # ------------------------------------------------------------- all records
@@ -199,34 +199,34 @@ class Opened:
         self.first_sequence = {stamp.oldest: stamp.begins}
 
         pairs = range(stamp.oldest, stamp.newest + 1)
-        current_data: dict[int, bytes] = {}  # The file contents of `self.pair`, by lane.
+        current_data: dict[int, bytes] = {}  # The file contents of `self.pair`, by side.
         highest_identified = 0
         read_bytes = 0
         for count, pair in enumerate(pairs, 1):
             found = already_read.pop(pair, None) or self._read_pair(pair)
             self._take_headers(pair, found)
-            for _, lane, record in found.records:
-                self._take_record(found.data[lane], record, pair, lane, first=stamp.begins)
-            for lane in found.restored_lanes:
-                self.held[pair, lane] = found.data[lane]
+            for _, side, record in found.records:
+                self._take_record(found.data[side], record, pair, side, first=stamp.begins)
+            for side in found.restored_sides:
+                self.held[pair, side] = found.data[side]
             if pair == self.pair or not current_data:
                 current_data = found.data
             highest_identified = max(highest_identified, found.highest_identified)
             read_bytes += sum(map(len, found.data.values()))
             progress(read_bytes, read_bytes // count * len(pairs))
-        for lane, data in current_data.items():
-            self.held[self.pair, lane] = self._with_clean_end(lane, data)
+        for side, data in current_data.items():
+            self.held[self.pair, side] = self._with_clean_end(side, data)
         self._check_end(highest_identified)
 
     def _take_headers(self, pair: int, found: _Pair) -> None:
         """Store the file headers of a pair that the newest record lists.  Raises Corrupt unless both files have one."""
         if 0 < self._may_break_below < pair and len(found.headers) == 1:
             self._renew_unused_file(pair, found)
-        for lane in (0, 1):
-            if lane not in found.headers:
-                name = name_of(pair, lane)
+        for side in (0, 1):
+            if side not in found.headers:
+                name = name_of(pair, side)
                 raise self._corrupt(name, f"damaged or cut off: {_LOST_VOTE}" if name in self._pair_of else "missing")
-            self.headers[pair, lane] = found.headers[lane]
+            self.headers[pair, side] = found.headers[side]
 
     def _renew_unused_file(self, pair: int, found: _Pair) -> None:
         """In a pair after the newest record, recreate a corrupt file if it cannot have held the next record.
@@ -234,20 +234,20 @@ class Opened:
         That holds if the file is blank, or if the next record would have gone into the pair's other file.
         """
         (sibling,) = found.headers.values()
-        lane = 1 - sibling.lane
-        name = name_of(pair, lane)
+        side = 1 - sibling.side
+        name = name_of(pair, side)
         if name not in self._pair_of:
             return
         data = self._read(name, may_break=False)
         # A record and its identifier would appear in the two blocks that follow the header block.
         is_blank = len(data) >= 3 * BLOCK and not data[BLOCK:].strip(b"\0")
-        is_next_in_sibling = lane == self.last.sequence & 1
+        is_next_in_sibling = side == self.last.sequence & 1
         if is_blank or is_next_in_sibling:
-            start, found.headers[lane] = encode_header(pair, lane, sibling.size, sibling.nonce)
-            self.held[pair, lane] = start.ljust(sibling.size, b"\0")
+            start, found.headers[side] = encode_header(pair, side, sibling.size, sibling.nonce)
+            self.held[pair, side] = start.ljust(sibling.size, b"\0")
             self.broken.append(name)
 
-    def _take_record(self, data: bytes, record: Record, pair: int, lane: int, first: int) -> None:
+    def _take_record(self, data: bytes, record: Record, pair: int, side: int, first: int) -> None:
         """Check that a record in `data` continues the journal, and accept it.
 
         `first` is the journal's first sequence number.
@@ -258,25 +258,25 @@ class Opened:
             return  # Left behind by a write that crashed; another record has reused its sequence number.
         if record.sequence > expected:
             self.lost += range(expected, record.sequence)
-            self.damaged = name_of(pair, 1 - lane)
+            self.damaged = name_of(pair, 1 - side)
         elif not is_first and record.stamp.previous != self.last.checksum:
             what = f"damaged: record {record.sequence} does not follow the one before it"
-            raise self._corrupt(name_of(pair, lane), what)
+            raise self._corrupt(name_of(pair, side), what)
         # Keep the index one record behind: `_check_end` compares a digest of the rows before the last record.
         if self._unindexed is not None:
             self.index.apply_record(*self._unindexed)
-        self._unindexed = data, record, pair, lane
-        self._advance_to(pair, lane, record)
+        self._unindexed = data, record, pair, side
+        self._advance_to(pair, side, record)
 
-    def _advance_to(self, pair: int, lane: int, record: Record) -> None:
+    def _advance_to(self, pair: int, side: int, record: Record) -> None:
         """Make a record the last one."""
         if pair != self.pair or pair not in self.first_sequence:
             self.first_sequence.setdefault(pair, record.sequence)
             self.pair = pair
             self.ends = [BLOCK, BLOCK]
-            self._last_in_lane = {}
-        self.ends[lane] = record.end
-        self._last_in_lane[lane] = record
+            self._last_in_side = {}
+        self.ends[side] = record.end
+        self._last_in_side[side] = record
         self.last = record
 
     def _check_end(self, highest_identified: int) -> None:
@@ -292,16 +292,16 @@ class Opened:
             self.index.apply_record(*self._unindexed)
             self._unindexed = None
 
-    def _with_clean_end(self, lane: int, data: bytes) -> bytes:
+    def _with_clean_end(self, side: int, data: bytes) -> bytes:
         """Return a file's content, ending with its last record, a valid identifier for that record, and zeros.
 
         This removes the remains of a failed write.
         """
-        record = self._last_in_lane.get(lane)
+        record = self._last_in_side.get(side)
         if record is None:
             return data[:BLOCK].ljust(len(data), b"\0")
         body = data[record.start + RECORD_BYTES : record.end]
-        written, _ = core.encode_record(body, self.headers[self.pair, lane].seed, record.start, record.stamp)
+        written, _ = core.encode_record(body, self.headers[self.pair, side].seed, record.start, record.stamp)
         return (data[: record.start] + written).ljust(len(data), b"\0")
 
     # ------------------------------------------------------------------- files
@@ -309,24 +309,24 @@ class Opened:
     def _read_pair(self, pair: int) -> _Pair:
         """Read both files of a pair, as far as they exist, and find their valid records."""
         found = _Pair()
-        for lane in (0, 1):
-            name = name_of(pair, lane)
+        for side in (0, 1):
+            name = name_of(pair, side)
             if name not in self._pair_of:
                 continue
             may_break = pair < self._may_break_below
             data = self._read(name, may_break)
             header = decode_header(data, len(data))
-            if header is not None and (header.number, header.lane) == (pair, lane):
+            if header is not None and (header.number, header.side) == (pair, side):
                 self._find_records(header, data, found)
             elif may_break:  # Its records count as lost.  The small rows' digest shows whether that is acceptable.
                 self.broken.append(name)
-                found.headers[lane] = Header(pair, lane, size=len(data), nonce=b"", seed=0)
+                found.headers[side] = Header(pair, side, size=len(data), nonce=b"", seed=0)
         found.records.sort()
         return found
 
     def _find_records(self, header: Header, data: bytes, found: _Pair) -> None:
         """Add one file to `found`, with its valid records and any later records that an identifier can restore."""
-        lane = header.lane
+        side = header.side
         valid = list(records(data, header.seed))
         end = valid[-1].end if valid else BLOCK
         for identifier in identifiers(data, header.seed, end):
@@ -336,7 +336,7 @@ class Opened:
             try:
                 whole = restored(data, identifier)
             except ValueError as error:
-                raise self._corrupt(name_of(header.number, lane), f"damaged: {error}") from None
+                raise self._corrupt(name_of(header.number, side), f"damaged: {error}") from None
             if whole is not None:
                 repaired = data[: identifier.start] + whole + data[identifier.start + len(whole) :]
                 record = decode_record(repaired, identifier.start, header.seed)
@@ -344,10 +344,10 @@ class Opened:
                     valid.append(record)
                     end = record.end
                     data = repaired
-                    found.restored_lanes.add(lane)
-        found.headers[lane] = header
-        found.data[lane] = data
-        found.records += [(record.sequence, lane, record) for record in valid]
+                    found.restored_sides.add(side)
+        found.headers[side] = header
+        found.data[side] = data
+        found.records += [(record.sequence, side, record) for record in valid]
 
     def _read(self, name: str, may_break: bool) -> bytes:
         """Return a file's content.  If `may_break` is true, an I/O error (EIO) returns empty bytes instead."""

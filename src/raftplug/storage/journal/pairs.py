@@ -1,6 +1,6 @@
 """Manages the files of an open journal: tracks which pairs exist, creates the next pair, and removes old pairs.
 
-A journal writes its records alternately into the two files of a *pair*, which are its *lanes* 0 and 1.  Pairs are
+A journal writes its records alternately into the two files of a *pair*, which are its *sides* 0 and 1.  Pairs are
 numbered from 1 on, and those on the disk are consecutive:
 
     oldest_on_disk ... oldest ... current ... newest
@@ -61,11 +61,11 @@ class Pairs:
 
     Attributes:
         lock: the journal's only lock.  It is held for reads, and for changes to the index or the set of files.
-        headers: the headers of all files on the disk, by pair and lane.
+        headers: the headers of all files on the disk, by pair and side.
         total_bytes: the total size of those files.
         first_sequence: the sequence number of the first record in each pair that has records.
         oldest_on_disk, oldest, current, newest: pair numbers; see the module docstring.
-        lanes: the headers of the current pair's two files.
+        sides: the headers of the current pair's two files.
         ends: where the last record ends in each file of the current pair.
         pending: the pair that is being created, if there is one.  The other attributes do not include it yet.
         reserve_bytes: the space that an ordinary record must leave free at the end of its file.
@@ -85,7 +85,7 @@ class Pairs:
         self.oldest_on_disk = self.oldest
         self.current = opened.pair
         self.newest = max(pair for pair, _ in opened.headers)
-        self.lanes = [self.headers[self.current, lane] for lane in (0, 1)]
+        self.sides = [self.headers[self.current, side] for side in (0, 1)]
         self.ends = opened.ends
         self.pending: _PendingPair | None = None
         self.reserve_bytes = LINK_BYTES + _VOTE_BYTES
@@ -95,21 +95,21 @@ class Pairs:
     @staticmethod
     def create_first(files: Files, entropy: Callable[[int], bytes]) -> None:
         """Create the files of a new journal's pair 1.  Their names are not synced.  Raises OSError."""
-        for lane in (0, 1):
-            data, _ = encode_header(1, lane, _MIN_FILE_BYTES, entropy(NONCE_BYTES))
-            files.create(name_of(1, lane), _MIN_FILE_BYTES, {0: data})
+        for side in (0, 1):
+            data, _ = encode_header(1, side, _MIN_FILE_BYTES, entropy(NONCE_BYTES))
+            files.create(name_of(1, side), _MIN_FILE_BYTES, {0: data})
 
-    def path_of(self, pair: int, lane: int) -> str:
+    def path_of(self, pair: int, side: int) -> str:
         """Return the path of a file, for messages."""
-        return os.path.join(os.path.dirname(self.where), name_of(pair, lane))
+        return os.path.join(os.path.dirname(self.where), name_of(pair, side))
 
     def file_bytes(self, pair: int) -> int:
         """Return the size of each of a pair's two files."""
         return self.headers[pair, 0].size
 
     def unused_bytes(self) -> int:
-        """Return the unused bytes in the existing files, for the worst case that all records go to the same lane."""
-        unused = self.lanes[0].size - max(self.ends)
+        """Return the unused bytes in the existing files, for the worst case that all records go to the same side."""
+        unused = self.sides[0].size - max(self.ends)
         if self.newest > self.current:
             unused += self.file_bytes(self.newest)
         return unused
@@ -162,10 +162,10 @@ class Pairs:
         pair = self.newest + 1
         headers = {}
         beginnings = {}
-        for lane in (0, 1):
-            data, header = encode_header(pair, lane, size, self._entropy(NONCE_BYTES))
-            headers[pair, lane] = header
-            beginnings[name_of(pair, lane)] = data
+        for side in (0, 1):
+            data, header = encode_header(pair, side, size, self._entropy(NONCE_BYTES))
+            headers[pair, side] = header
+            beginnings[name_of(pair, side)] = data
         job = partial(self._create, beginnings, size, record_bytes < _UNFILLED_RECORD_BYTES, room_to_leave)
         self.pending = _PendingPair(headers, self._files.beside(job))
 
@@ -204,7 +204,7 @@ class Pairs:
     def use_newest(self) -> None:
         """Make the newest pair the current one."""
         self.current = self.newest
-        self.lanes = [self.headers[self.current, lane] for lane in (0, 1)]
+        self.sides = [self.headers[self.current, side] for side in (0, 1)]
         self.ends = [BLOCK, BLOCK]  # The first block has the file's header.
 
     # --------------------------------------------------------------- old pairs
@@ -226,7 +226,7 @@ class Pairs:
         obsolete = range(self.oldest_on_disk, end)
         if not obsolete:
             return
-        names = [name_of(pair, lane) for pair in obsolete for lane in (0, 1)]
+        names = [name_of(pair, side) for pair in obsolete for side in (0, 1)]
         with self.lock, os_errors(self.where, "removed"):
             if wait:
                 for name in names:
@@ -234,6 +234,6 @@ class Pairs:
             elif not self._files.remove_beside(names):
                 return
             for pair in obsolete:
-                self.total_bytes -= sum(self.headers.pop((pair, lane)).size for lane in (0, 1))
+                self.total_bytes -= sum(self.headers.pop((pair, side)).size for side in (0, 1))
                 self.first_sequence.pop(pair, None)
         self.oldest_on_disk = end

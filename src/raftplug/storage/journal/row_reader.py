@@ -31,7 +31,7 @@ class RowReader:
 
     Args:
         files, pairs, index: the journal's components.
-        held: in-memory file contents, by pair and lane, that override what is on the disk.  Empty once
+        held: in-memory file contents, by pair and side, that override what is on the disk.  Empty once
             `Journal.begin` has written them.
         damage: where unreadable or corrupt rows are recorded.
     """
@@ -59,19 +59,19 @@ class RowReader:
         at = column.find(number)
         if at < 0:
             return None
-        pair, lane, offset = split_place(column.places[at])
+        pair, side, offset = split_place(column.places[at])
         length = column.lengths[at]
-        held = self._held.get((pair, lane))
+        held = self._held.get((pair, side))
         if held is not None:
             return column.numbers[at], held[offset : offset + length]
         try:
-            return column.numbers[at], self._files.read_at(name_of(pair, lane), offset, length)
+            return column.numbers[at], self._files.read_at(name_of(pair, side), offset, length)
         except OSError as error:
             if is_denial(error) or is_interrupt(error):
                 raise
-            self._damage.note(pair, f"{name_of(pair, lane)} cannot be read: {error}")
+            self._damage.note(pair, f"{name_of(pair, side)} cannot be read: {error}")
             if is_strict:
-                raise os_error(error, self._pairs.path_of(pair, lane), "read") from None
+                raise os_error(error, self._pairs.path_of(pair, side), "read") from None
             return column.numbers[at], b""
 
     def scan(self, table: str, name: str) -> list[tuple[int, bytes]]:
@@ -103,18 +103,18 @@ class RowReader:
         cache: dict[tuple[int, int], bytes] = {}
         rows_per_pair = Counter(split_place(place)[0] for place in column.places)
         for number, place, length in zip(column.numbers, column.places, column.lengths, strict=True):
-            pair, lane, offset = split_place(place)
-            data = self._held.get((pair, lane)) or cache.get((pair, lane))
+            pair, side, offset = split_place(place)
+            data = self._held.get((pair, side)) or cache.get((pair, side))
             if data is None and rows_per_pair[pair] <= _FEW_ROWS:  # Snapshot pieces may fill the rest of the file.
-                with os_errors(self._pairs.path_of(pair, lane), "read"):
-                    data = self._files.read_at(name_of(pair, lane), offset, length)
+                with os_errors(self._pairs.path_of(pair, side), "read"):
+                    data = self._files.read_at(name_of(pair, side), offset, length)
                 offset = 0
             elif data is None:
-                if (pair, 1 - lane) not in cache:
+                if (pair, 1 - side) not in cache:
                     cache.clear()  # Caching one pair is enough: the files hold the rows in log order.
-                with os_errors(self._pairs.path_of(pair, lane), "read"):
-                    data = self._files.read(name_of(pair, lane))
-                cache[pair, lane] = data
+                with os_errors(self._pairs.path_of(pair, side), "read"):
+                    data = self._files.read(name_of(pair, side))
+                cache[pair, side] = data
             yield number, data[offset : offset + length]
 
     # --------------------------------------------------------------- lost rows
@@ -127,8 +127,8 @@ class RowReader:
             return False
         if (table, name, number) not in self._damage.lost_rows:  # Otherwise every read would trigger another copy.
             self._damage.lost_rows.add((table, name, number))
-            pair, lane, _ = split_place(column.places[at])
-            self._damage.note(pair, f"{name_of(pair, lane)} is damaged in a {table} row of group {name!r}")
+            pair, side, _ = split_place(column.places[at])
+            self._damage.note(pair, f"{name_of(pair, side)} is damaged in a {table} row of group {name!r}")
         return True
 
     def lost_rows(self) -> list[tuple[str, str, int, int | None]]:

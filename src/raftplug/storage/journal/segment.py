@@ -3,7 +3,7 @@
     header | record | record | ... | newest record | identifier | zeros
 
 The header fills the first block of 4 KB.  Each *record* holds one transaction.  Files come in *pairs*, and consecutive
-records alternate between the two files, or *lanes*, of a pair.  docs/internals/formats.md describes every byte.
+records alternate between the two files, or *sides*, of a pair.  docs/internals/formats.md describes every byte.
 
 A checksum alone cannot distinguish a record torn by a crash, which may be dropped, from an acknowledged record that was
 corrupted later.  For an older record, the existence of a later record settles the question.  For the newest record, its
@@ -45,7 +45,7 @@ RECORD_BYTES: Final = RECORD.size + CHECKSUM.size
 """The size of a record without its body."""
 
 _FILE_MAGIC: Final = b"raftplug"
-_FILE: Final = Struct("<8sIIIQ16s")  # Magic, version, number, lane, size, nonce; then a checksum.
+_FILE: Final = Struct("<8sIIIQ16s")  # Magic, version, number, side, size, nonce; then a checksum.
 _MISPLACED: Final = "blocks are at the wrong offset"
 
 
@@ -54,14 +54,14 @@ class Header(NamedTuple):
 
     Args:
         number: the number of the file's pair, starting at 1.
-        lane: 0 for the file with the even sequence numbers, 1 for the file with the odd ones.
+        side: 0 for the file with the even sequence numbers, 1 for the file with the odd ones.
         size: the file size in bytes; it never changes.
         nonce: 16 random bytes.
         seed: the initial value of every checksum in the file, so that data from another file is invalid in this one.
     """
 
     number: int
-    lane: int
+    side: int
     size: int
     nonce: bytes
     seed: int
@@ -133,10 +133,10 @@ def rounded(size: int) -> int:
 # -------------------------------------------------------------------------------------------------------------- header
 
 
-def encode_header(number: int, lane: int, size: int, nonce: bytes) -> tuple[bytes, Header]:
+def encode_header(number: int, side: int, size: int, nonce: bytes) -> tuple[bytes, Header]:
     """Return the first bytes of a segment file, and its header."""
-    data = _FILE.pack(_FILE_MAGIC, VERSION, number, lane, size, nonce)
-    return data + CHECKSUM.pack(crc32(data)), Header(number, lane, size, nonce, crc32(data))
+    data = _FILE.pack(_FILE_MAGIC, VERSION, number, side, size, nonce)
+    return data + CHECKSUM.pack(crc32(data)), Header(number, side, size, nonce, crc32(data))
 
 
 def decode_header(data: bytes, file_bytes: int) -> Header | None:
@@ -144,10 +144,10 @@ def decode_header(data: bytes, file_bytes: int) -> Header | None:
     end = _FILE.size + CHECKSUM.size
     if len(data) < end or data[_FILE.size : end] != CHECKSUM.pack(crc32(data[: _FILE.size])):
         return None
-    magic, version, number, lane, size, nonce = _FILE.unpack_from(data)
+    magic, version, number, side, size, nonce = _FILE.unpack_from(data)
     if (magic, version) != (_FILE_MAGIC, VERSION) or size != file_bytes:
         return None
-    return Header(number, lane, size, nonce, crc32(data[: _FILE.size]))
+    return Header(number, side, size, nonce, crc32(data[: _FILE.size]))
 
 
 # ------------------------------------------------------------------------------------------------------------- records

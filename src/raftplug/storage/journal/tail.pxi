@@ -32,7 +32,7 @@ cdef enum:
     MSGPACK_UINT64 = 0xCF
 
 
-cdef struct Lane:  # One of the two files that the records alternate between.
+cdef struct Side:  # One of the two files that the records alternate between.
     u64 end  # The end offset of the file's last record.
     u64 size
     u32 seed  # The initial value of the file's checksums.
@@ -75,7 +75,7 @@ cdef class Tail:
         row: the constant parts of the state row: its bytes before the last index, its bytes after the log checksum,
             and the initial value of the row's own checksum.
         others: the values that the `Write` fields after `block` have in a plain append.
-        lanes: the fields of a `Lane`, for each of the two files.
+        sides: the fields of a `Side`, for each of the two files.
         stamp: the `segment.Stamp` of the journal's last record.
         checksum: the checksum of that record.
         digest: the XOR of the hashes of all small rows, such as terms and votes, except this group's state row.  If
@@ -106,7 +106,7 @@ cdef class Tail:
     cdef Stamp stamp
     cdef u64 start
     cdef u64 state_hash
-    cdef Lane[2] lanes
+    cdef Side[2] sides
 
     # The values for the most recently encoded record; `written` makes them current.
     cdef long long next_first, next_last
@@ -122,7 +122,7 @@ cdef class Tail:
     cdef readonly tuple state
 
     def __cinit__(
-        self, str group not None, tables, state, row, tuple others not None, lanes, stamp, checksum, digest,
+        self, str group not None, tables, state, row, tuple others not None, sides, stamp, checksum, digest,
         state_hash, bint needs_next_pair, reserve,
     ):
         cdef int i
@@ -133,7 +133,7 @@ cdef class Tail:
         self.term, self.vote, self.last, self.chain = state
         self.state_prefix, self.state_suffix, self.seal_seed = row
         for i in range(2):
-            self.lanes[i].end, self.lanes[i].size, self.lanes[i].seed = lanes[i]
+            self.sides[i].end, self.sides[i].size, self.sides[i].seed = sides[i]
         (
             self.stamp.sequence, self.stamp.previous, self.stamp.oldest, self.stamp.newest, self.stamp.begins,
             self.stamp.digest,
@@ -149,7 +149,7 @@ cdef class Tail:
         raise refusals.copied(self)
 
     def encode(self, write):
-        """Encode a `Write`.  Return the record's lane (file), its start and end offsets, and the bytes to write.
+        """Encode a `Write`.  Return the record's side (file), its start and end offsets, and the bytes to write.
 
         Return None if the write needs the general path, which also reports invalid writes.
         """
@@ -159,7 +159,7 @@ cdef class Tail:
         cdef u8 *row
         cdef Py_ssize_t block_size, head_size, i
         cdef u64 value_size, body_size, start, needed
-        cdef int lane
+        cdef int side
 
         # Is it a plain append of this group, directly after the last one?
         if not isinstance(write, tuple) or len(write) != WRITE_OTHERS + len(self.others):
@@ -204,14 +204,14 @@ cdef class Tail:
 
         # Do the record and its identifier fit into the file?  The size is computed as in `segment.written_bytes`: the
         # identifier has a header copy, a checksum for each block that the body may touch, and a parity block.
-        lane = <int>((self.stamp.sequence + 1) & 1)
-        start = self.lanes[lane].end
+        side = <int>((self.stamp.sequence + 1) & 1)
+        start = self.sides[side].end
         needed = (start + RECORD_BYTES + body_size + BLOCK_BYTES - 1) // BLOCK_BYTES * BLOCK_BYTES
         needed += IDENTIFIER_BYTES + RECORD_BYTES + CHECKSUM_BYTES * (body_size // BLOCK_BYTES + 3)
         needed += min(body_size, BLOCK_BYTES) + self.reserve
-        if needed > self.lanes[lane].size:
+        if needed > self.sides[side].size:
             return None
-        if self.needs_next_pair and start <= self.lanes[lane].size // 2 < needed:
+        if self.needs_next_pair and start <= self.sides[side].size // 2 < needed:
             return None
 
         # The record.  Its digest covers the small rows before this record, so use the previous state row's hash.
@@ -224,28 +224,28 @@ cdef class Tail:
         self.next_start = start
         self.next_end = start + RECORD_BYTES + body_size
         self.next_first = <long long>fields[WRITE_FIRST]
-        data = record_of(self.body, self.lanes[lane].seed, start, &self.next_stamp, &self.next_checksum)
-        return lane, start, self.next_end, data
+        data = record_of(self.body, self.sides[side].seed, start, &self.next_stamp, &self.next_checksum)
+        return side, start, self.next_end, data
 
     def written(self):
         """Advance past the record that was encoded last, which is durable now."""
-        cdef int lane = <int>(self.next_stamp.sequence & 1)
+        cdef int side = <int>(self.next_stamp.sequence & 1)
         cdef Py_ssize_t head_size = CHANGE_BYTES + PyBytes_GET_SIZE(self.name)  # The size of a change before its value.
         cdef u64 body_at = self.next_start + RECORD_BYTES
-        self.rows.append((self.next_first, lane, body_at + head_size, self.state_at - head_size))
-        self.state = lane, body_at + self.state_at + head_size, self.body[self.state_at:], head_size
+        self.rows.append((self.next_first, side, body_at + head_size, self.state_at - head_size))
+        self.state = side, body_at + self.state_at + head_size, self.body[self.state_at:], head_size
         self.stamp = self.next_stamp
         self.checksum = self.next_checksum
         self.state_hash = self.next_state_hash
         self.start = self.next_start
-        self.lanes[lane].end = self.next_end
+        self.sides[side].end = self.next_end
         self.last = self.next_last
         self.chain = self.next_chain
 
     def take(self):
         """Return the rows that the journal's index lacks: the log rows since the last call, and the newest state row.
 
-        Each log row is (first index, lane, value offset, value length).  The state row is (lane, value offset, the
+        Each log row is (first index, side, value offset, value length).  The state row is (side, value offset, the
         encoded change that wrote it, the value's offset within that change).
         """
         rows = self.rows
@@ -256,4 +256,4 @@ cdef class Tail:
         """Return the last durable record's stamp, checksum and start, and the end of the last record in each file."""
         cdef Stamp stamp = self.stamp
         fields = stamp.sequence, stamp.previous, stamp.oldest, stamp.newest, stamp.begins, stamp.digest
-        return fields, self.checksum, self.start, [self.lanes[0].end, self.lanes[1].end]
+        return fields, self.checksum, self.start, [self.sides[0].end, self.sides[1].end]

@@ -10,7 +10,7 @@ from raftplug.testing.simulation.faults.kind import Kind
 from raftplug.testing.simulation.plan import GROUP, MS
 from raftplug.testing.simulation.process import NodeProcess
 from raftplug.testing.simulation.report import Violation
-from raftplug.wire.cut import Pause, Step
+from raftplug.wire.cut import Pause, Phase
 
 _PAUSE_MS = 250
 
@@ -22,7 +22,7 @@ class BackupFaults(Kind):
         """Pause the leader's proposals, as a backup command does that is killed before it can end the pause."""
         if (leader := self.world.leading()) is not None:
             id = self.random.randbytes(16)
-            self._send(leader, id, Step.PAUSE).add_done_callback(partial(self._on_pause, leader, id))
+            self._send(leader, id, Phase.PAUSE).add_done_callback(partial(self._on_pause, leader, id))
 
     def _on_pause(self, leader: NodeProcess, id: bytes, response: Future) -> None:
         if _pause_in(response) is None or self.world.quiet:
@@ -33,12 +33,12 @@ class BackupFaults(Kind):
         self.world.after(2 * _PAUSE_MS * MS, self._inspect, leader, id)
 
     def _take(self, leader: NodeProcess, id: bytes) -> None:
-        self._send(leader, id, Step.TAKE)
+        self._send(leader, id, Phase.TAKE)
 
     def _inspect(self, leader: NodeProcess, id: bytes) -> None:
         """Ask which entries the pause has covered.  KEEP reports that, and does not end the pause."""
         if not self.world.quiet:
-            self._send(leader, id, Step.KEEP).add_done_callback(partial(self._check, leader))
+            self._send(leader, id, Phase.KEEP).add_done_callback(partial(self._check, leader))
 
     def _check(self, leader: NodeProcess, response: Future) -> None:
         """Check that the leader has appended no proposal during the pause, which a backup relies on."""
@@ -52,8 +52,8 @@ class BackupFaults(Kind):
                 )
                 self.world.raise_soon(Violation(text))
 
-    def _send(self, node: NodeProcess, id: bytes, step: Step) -> Future:
-        return self.world.faults.operators.ask("cut", [id, step.value, [GROUP], _PAUSE_MS], node.id)
+    def _send(self, node: NodeProcess, id: bytes, phase: Phase) -> Future:
+        return self.world.faults.operators.ask("cut", [id, phase.value, [GROUP], _PAUSE_MS], node.id)
 
 
 def _pause_in(response: Future) -> Pause | None:

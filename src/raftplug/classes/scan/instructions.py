@@ -1,9 +1,9 @@
-"""Converts a function's bytecode into *steps*: instructions in the form that the check for nondeterminism analyzes.
+"""Converts a function's bytecode into `Instruction`s, the form that the check for nondeterminism analyzes.
 
 `compiled` yields the instructions as the running Python version compiled them, for the basic scan.  `linked` is for the
 thorough scan, which must find the same hazards on every Python version even though each one compiles differently.  It
-undoes version-specific optimizations, and simulates the stack to link each step to the steps that produced its
-operands.  For example, in `a.b(c)`, the inputs of the CALL are the LOAD_ATTR and the load of `c`.
+undoes version-specific optimizations, and simulates the stack to link each instruction to the instructions that
+produced its operands.  For example, in `a.b(c)`, the inputs of the CALL are the LOAD_ATTR and the load of `c`.
 """
 
 from __future__ import annotations
@@ -54,12 +54,13 @@ _FIRST_PART: Final = {  # For each opcode, the index of the operand that comes f
 
 
 @dataclass(slots=True, eq=False)
-class Step:
+class Instruction:
     """One bytecode instruction as the scan sees it.  Most fields are those of `dis.Instruction`.
 
     Attributes:
         start: the start of the expression that the instruction belongs to.
-        inputs: the steps that produced the operands; set only by `linked`.  For a call: the function and the arguments.
+        inputs: the instructions that produced the operands; set only by `linked`.  For a call: the function and the
+            arguments.
         keywords: for a call, the names of the keyword arguments, which come last in `inputs`.
         value, text: the instruction's result and its source text, if the reader could determine them.
     """
@@ -70,40 +71,40 @@ class Step:
     arg: Any = None
     argval: Any = None
     argrepr: str = ""
-    inputs: list[Step] = field(default_factory=list)
+    inputs: list[Instruction] = field(default_factory=list)
     keywords: tuple[str, ...] = ()
     value: Any = UNKNOWN
     text: str = ""
-    offset: int = -1  # Set only by `linked`, and not for a synthetic step.
+    offset: int = -1  # Set only by `linked`, and not for a synthetic instruction.
 
 
 class _Decoded(NamedTuple):
-    """An instruction, its step, and its net stack effect if it does not jump."""
+    """An instruction as `dis` reports it, the scan's form of it, and its net stack effect if it does not jump."""
 
-    instruction: dis.Instruction
-    step: Step
+    raw: dis.Instruction
+    instruction: Instruction
     effect: int
 
 
-def compiled(code: CodeType) -> Iterator[Step]:
+def compiled(code: CodeType) -> Iterator[Instruction]:
     """Yield the instructions as this Python version compiled them, without linking them to their operands.
 
-    Each step's `start` is its (line, column) in the source, which identifies the expression that it belongs to.
+    Each instruction's `start` is its (line, column) in the source, which identifies the expression that it belongs to.
     """
     line = code.co_firstlineno
-    for instruction in dis.get_instructions(code):
-        if instruction.opname in SKIPPED:
+    for raw in dis.get_instructions(code):
+        if raw.opname in SKIPPED:
             continue
-        line = _line_of(instruction) or line
-        column = instruction.positions.col_offset if instruction.positions else None
-        yield Step(instruction.opname, line, (line, column), instruction.arg, instruction.argval, instruction.argrepr)
+        line = _line_of(raw) or line
+        column = raw.positions.col_offset if raw.positions else None
+        yield Instruction(raw.opname, line, (line, column), raw.arg, raw.argval, raw.argrepr)
 
 
-def linked(code: CodeType, joins_all_branches: bool) -> Iterator[Step]:
-    """Yield the instructions, each with its `inputs` set to the steps that produced its operands.
+def linked(code: CodeType, joins_all_branches: bool) -> Iterator[Instruction]:
+    """Yield the instructions, each with its `inputs` set to the instructions that produced its operands.
 
-    After a conditional expression such as `a or b`, the value may come from either branch.  A synthetic `EITHER` step
-    is inserted there, with both branches as its inputs.
+    After a conditional expression such as `a or b`, the value may come from either branch.  A synthetic `EITHER`
+    instruction is inserted there, with both branches as its inputs.
 
     If `joins_all_branches` is false, only the first jump to each target is considered, which reproduces the behavior of
     release 0.5.0.  The result of `a or b or c` then omits `b`.
@@ -111,56 +112,60 @@ def linked(code: CodeType, joins_all_branches: bool) -> Iterator[Step]:
     linker = _Linker(code, joins_all_branches)
     for decoded in _unoptimized(code):
         yield from linker.take(decoded)
-    # The consumer handles each step together with the next one, so it would miss the last step without this padding.
-    yield Step("NOP", line=0, start=(0, 0))
+    # The consumer handles each instruction together with the next one, so it would miss the last instruction without
+    # this padding.
+    yield Instruction("NOP", line=0, start=(0, 0))
 
 
 class _Linker:
-    """Simulates one code object's stack, top to bottom.  Instead of values, it holds the steps that produced them."""
+    """Simulates one code object's stack, top to bottom.  It holds instructions in place of their results."""
 
     def __init__(self, code: CodeType, joins_all_branches: bool) -> None:
         self._code = code
         self._joins_all_branches = joins_all_branches
-        self._stack: list[Step] = []
-        self._stacks_at: dict[int, list[list[Step]]] = {}  # For each jump target, the stacks of the jumps to it.
+        self._stack: list[Instruction] = []
+        self._stacks_at: dict[int, list[list[Instruction]]] = {}  # For each jump target, the stacks of the jumps to it.
         self._keywords: tuple[str, ...] = ()  # The keyword names for the next call.
 
-    def take(self, decoded: _Decoded) -> Iterator[Step]:
-        """Simulate one instruction, and yield the corresponding steps."""
-        instruction, step, effect = decoded
-        name = step.opname
-        placeholder = Step("NOP", step.line, step.start)  # Represents a value that no step produced.
-        for jumped in self._stacks_at.pop(instruction.offset, []):
+    def take(self, decoded: _Decoded) -> Iterator[Instruction]:
+        """Simulate one instruction, and yield it with any synthetic ones that precede it."""
+        raw, instruction, effect = decoded
+        name = instruction.opname
+        placeholder = Instruction(
+            "NOP", instruction.line, instruction.start
+        )  # Represents a value that no instruction produced.
+        for jumped in self._stacks_at.pop(raw.offset, []):
             yield from self._join_branch(jumped, placeholder)
-        if instruction.opcode in dis.hasjrel:
-            self._note_jump(instruction, placeholder)
+        if raw.opcode in dis.hasjrel:
+            self._note_jump(raw, placeholder)
 
         stack = self._stack
-        count = step.arg if name in ("COPY", "SWAP") else _operand_count(name, effect)
+        count = instruction.arg if name in ("COPY", "SWAP") else _operand_count(name, effect)
         stack[:0] = [placeholder] * (count - len(stack))  # An exception handler begins with unknown values.
         if name == "COPY":
             stack.append(stack[-count])
         elif name == "SWAP":
             stack[-1], stack[-count] = stack[-count], stack[-1]
         elif name == "KW_NAMES":
-            self._keywords = self._code.co_consts[step.arg]
+            self._keywords = self._code.co_consts[instruction.arg]
         else:
             operands = [stack.pop() for _ in range(count)]
-            step.inputs = [operand for operand in reversed(operands) if operand.opname != "PUSH_NULL"]
+            instruction.inputs = [operand for operand in reversed(operands) if operand.opname != "PUSH_NULL"]
             if name == "CALL":
-                yield from self._link_call(instruction, step)
-            self._link_expression(step)
-            self._push_results(step, count + effect, placeholder)
+                yield from self._link_call(raw, instruction)
+            self._link_expression(instruction)
+            self._push_results(instruction, count + effect, placeholder)
             if name not in SKIPPED:
-                yield step
+                yield instruction
         if name.startswith(NO_NEXT):
             self._stack = []
 
-    def _join_branch(self, jumped: list[Step], placeholder: Step) -> Iterator[Step]:
+    def _join_branch(self, jumped: list[Instruction], placeholder: Instruction) -> Iterator[Instruction]:
         """Merge two branches that meet at the current instruction, as at the end of `a if b else c`.
 
         `jumped` is the stack of the branch that jumps here.  If its top differs from that of the current stack, yield a
-        synthetic `EITHER` step that stands for both values.  `placeholder` supplies that step's line number.
+        synthetic `EITHER` instruction that stands for both values.  `placeholder` supplies that instruction's line
+        number.
         """
         stack = self._stack
         missing = max(0, len(jumped) - len(stack))
@@ -169,20 +174,20 @@ class _Linker:
             stack[-1] = replace(placeholder, opname="EITHER", start=stack[-1].start, inputs=[jumped[-1], stack[-1]])
             yield stack[-1]
 
-    def _note_jump(self, jump: dis.Instruction, placeholder: Step) -> None:
+    def _note_jump(self, jump: dis.Instruction, placeholder: Instruction) -> None:
         effect = dis.stack_effect(jump.opcode, jump.arg, jump=True)
         after_jump = self._stack[:effect] if effect < 0 else self._stack + [placeholder] * effect
         arriving = self._stacks_at.setdefault(jump.argval, [])
         if self._joins_all_branches or not arriving:
             arriving.append(after_jump)
 
-    def _link_call(self, instruction: dis.Instruction, call: Step) -> Iterator[Step]:
+    def _link_call(self, raw: dis.Instruction, call: Instruction) -> Iterator[Instruction]:
         """Set `call.keywords` to the names of the call's keyword arguments.
 
         A comprehension may be compiled as a call to a hidden function.  Some Python versions omit the GET_ITER before
         that call, so yield one, to make the iteration visible on every version.
         """
-        if instruction.opname == "CALL_KW":
+        if raw.opname == "CALL_KW":
             call.keywords = call.inputs.pop().argval
         else:
             call.keywords = self._keywords
@@ -191,30 +196,30 @@ class _Linker:
             iterable = call.inputs[1]
             yield replace(iterable, opname="GET_ITER", argval=None, inputs=[iterable])
 
-    def _link_expression(self, step: Step) -> None:
-        """Make `step` part of the expression that its operands began.
+    def _link_expression(self, instruction: Instruction) -> None:
+        """Make `instruction` part of the expression that its operands began.
 
-        The steps of one expression share a `start` position.  In `a.b(c)`, for example, the attribute access and the
-        call both get the `start` of the step that loads `a`.
+        The instructions of one expression share a `start` position.  In `a.b(c)`, for example, the attribute access and
+        the call both get the `start` of the instruction that loads `a`.
         """
         stack = self._stack
-        name = step.opname
-        if name in _FIRST_PART and len(step.inputs) > max(0, _FIRST_PART[name]):
-            step.start = step.inputs[_FIRST_PART[name]].start
-        elif name in ELEMENTS and 1 < step.arg <= len(stack):  # A comprehension starts with its first iterable.
-            container = stack[-step.arg]
-            step.start = container.start = min(part.start for part in stack[-step.arg :])
+        name = instruction.opname
+        if name in _FIRST_PART and len(instruction.inputs) > max(0, _FIRST_PART[name]):
+            instruction.start = instruction.inputs[_FIRST_PART[name]].start
+        elif name in ELEMENTS and 1 < instruction.arg <= len(stack):  # A comprehension starts with its first iterable.
+            container = stack[-instruction.arg]
+            instruction.start = container.start = min(part.start for part in stack[-instruction.arg :])
         elif name == "SET_UPDATE" and stack:  # A constant set literal compiles to an empty set plus an update.
-            stack[-1].inputs += step.inputs
+            stack[-1].inputs += instruction.inputs
 
-    def _push_results(self, step: Step, count: int, placeholder: Step) -> None:
-        """Push an instruction's `count` results: `step` itself, and copies of `placeholder` for any others.
+    def _push_results(self, instruction: Instruction, count: int, placeholder: Instruction) -> None:
+        """Push an instruction's `count` results: `instruction` itself, and copies of `placeholder` for any others.
 
         When a LOAD instruction has a second result, that is the NULL which CPython pushes for an upcoming call.
         """
-        filler = replace(placeholder, opname="PUSH_NULL") if step.opname.startswith("LOAD") else placeholder
-        results = [step, *[filler] * count][:count]
-        if step.opname == "LOAD_GLOBAL" and sys.version_info < (3, 13):
+        filler = replace(placeholder, opname="PUSH_NULL") if instruction.opname.startswith("LOAD") else placeholder
+        results = [instruction, *[filler] * count][:count]
+        if instruction.opname == "LOAD_GLOBAL" and sys.version_info < (3, 13):
             results.reverse()  # These Python versions push the NULL first.
         self._stack += results
 
@@ -229,72 +234,68 @@ def _operand_count(name: str, effect: int) -> int:
     return max(0, results - effect)
 
 
-def is_comprehension(step: Step) -> bool:
-    """Return whether `step` creates the implicit function of a comprehension."""
-    while "FUNCTION" in step.opname and step.inputs:
-        step = step.inputs[-1]
-    return isinstance(step.argval, CodeType) and step.argval.co_name in COMPREHENSIONS
+def is_comprehension(instruction: Instruction) -> bool:
+    """Return whether `instruction` creates the implicit function of a comprehension."""
+    while "FUNCTION" in instruction.opname and instruction.inputs:
+        instruction = instruction.inputs[-1]
+    return isinstance(instruction.argval, CodeType) and instruction.argval.co_name in COMPREHENSIONS
 
 
-def _line_of(instruction: dis.Instruction) -> int | None:
-    return instruction.positions.lineno if instruction.positions else None
+def _line_of(raw: dis.Instruction) -> int | None:
+    return raw.positions.lineno if raw.positions else None
 
 
 def _unoptimized(code: CodeType) -> Iterator[_Decoded]:
     """Yield the instructions with newer Python versions' optimizations undone, so that all versions look alike.
 
-    Each step's `start` is (index of the instruction, part).  `part` is 1 only for the second half of a fused
-    instruction, which is split into two steps.
+    Each instruction's `start` is (index of the instruction, part).  `part` is 1 only for the second half of a fused
+    instruction, which is split in two.
     """
-    instructions = [
-        instruction
-        for instruction in dis.get_instructions(code)
-        if instruction.opname != "EXTENDED_ARG" or instruction.is_jump_target
-    ]
+    listing = [raw for raw in dis.get_instructions(code) if raw.opname != "EXTENDED_ARG" or raw.is_jump_target]
     line = code.co_firstlineno
     resume_at = 0
-    for position, instruction in enumerate(instructions):
-        if instruction.offset < resume_at:
+    for position, raw in enumerate(listing):
+        if raw.offset < resume_at:
             continue
-        ordinary_call = _end_of_inlined_builtin(instructions, position)
+        ordinary_call = _end_of_inlined_builtin(listing, position)
         if ordinary_call is not None:
             resume_at = ordinary_call
             continue
-        line = _line_of(instruction) or line
-        fused = re.findall("(?:LOAD|STORE)_FAST", instruction.opname)
+        line = _line_of(raw) or line
+        fused = re.findall("(?:LOAD|STORE)_FAST", raw.opname)
         if len(fused) == 2:  # Such as STORE_FAST_LOAD_FAST.
             for part, name in enumerate(fused):
-                step = Step(name, line, (position, part), argval=instruction.argval[part], offset=instruction.offset)
-                yield _Decoded(instruction, step, effect=1 if name == "LOAD_FAST" else -1)
+                instruction = Instruction(name, line, (position, part), argval=raw.argval[part], offset=raw.offset)
+                yield _Decoded(raw, instruction, effect=1 if name == "LOAD_FAST" else -1)
             continue
-        name = _RENAMED.get(instruction.opname, instruction.opname)
-        if name == "BINARY_OP" and instruction.argrepr == "[]":
+        name = _RENAMED.get(raw.opname, raw.opname)
+        if name == "BINARY_OP" and raw.argrepr == "[]":
             name = "BINARY_SUBSCR"
-        step = Step(name, line, (position, 0), instruction.arg, instruction.argval, instruction.argrepr)
-        step.offset = instruction.offset
-        yield _Decoded(instruction, step, _stack_effect(instruction))
+        instruction = Instruction(name, line, (position, 0), raw.arg, raw.argval, raw.argrepr)
+        instruction.offset = raw.offset
+        yield _Decoded(raw, instruction, _stack_effect(raw))
 
 
-def _end_of_inlined_builtin(instructions: list[dis.Instruction], position: int) -> int | None:
+def _end_of_inlined_builtin(listing: list[dis.Instruction], position: int) -> int | None:
     """If an inlined built-in begins at this position, return the offset of the ordinary call that follows it.
 
     Python 3.14 compiles `any(… for …)` twice: as a loop, and as a call in case `any` was redefined.  The scan needs
     only the call.
     """
-    if position + 4 > len(instructions):
+    if position + 4 > len(listing):
         return None
-    copy, builtin, _, jump = instructions[position : position + 4]
+    copy, builtin, _, jump = listing[position : position + 4]
     is_test = copy.opname == "COPY" and builtin.opname == "LOAD_COMMON_CONSTANT" and jump.opcode in dis.hasjrel
-    if is_test and copy.positions == builtin.positions == instructions[position - 1].positions:
+    if is_test and copy.positions == builtin.positions == listing[position - 1].positions:
         return int(jump.argval)
     return None
 
 
-def _stack_effect(instruction: dis.Instruction) -> int:
+def _stack_effect(raw: dis.Instruction) -> int:
     """Return an instruction's net change to the stack's depth if it does not jump."""
     if sys.version_info < (3, 12):  # Python 3.11 splits a call's stack effect between PRECALL and CALL.
-        if instruction.opname == "PRECALL":
+        if raw.opname == "PRECALL":
             return 0
-        if instruction.opname == "CALL":
-            return -1 - int(instruction.argval)
-    return dis.stack_effect(instruction.opcode, instruction.arg, jump=False)
+        if raw.opname == "CALL":
+            return -1 - int(raw.argval)
+    return dis.stack_effect(raw.opcode, raw.arg, jump=False)

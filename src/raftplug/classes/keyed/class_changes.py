@@ -1,9 +1,10 @@
-"""Tracks the *steps*: logged class changes that keyed objects receive lazily, or in a background pass (the *sweep*).
+"""Tracks the logged class changes that keyed objects receive lazily, or from the sweep.
 
 One log entry cannot rewrite millions of rows.  So an entry that changes every object, with a new schema or a new
-version, is only recorded as a *step*.  Steps are numbered, and each row's schema version says how many have been
-applied to it.  Whenever an object is loaded, its missing steps are applied as of their log entries, so the result is
-the same on every replica and at any time.  A step is dropped once a background sweep has applied it to all rows.
+version, is only recorded as a *class change*.  These are numbered, and each row's schema version says how many have
+been applied to it.  Whenever an object is loaded, its missing changes are applied as of their log entries, so the
+result is the same on every replica and at any time.  A change is dropped once a background sweep has applied it to all
+rows.
 """
 
 from __future__ import annotations
@@ -36,11 +37,11 @@ class Upgrade(NamedTuple):
     machine_version: int
 
 
-class Step(NamedTuple):
+class ClassChange(NamedTuple):
     """A log entry that changes every object.
 
     Attributes:
-        schema: the schema that objects have after this step.
+        schema: the schema that objects have after this change.
         time_us: the entry's logged time.
         upgrade: set if a new version took effect at this entry, so that `migrate` must run.
     """
@@ -50,7 +51,7 @@ class Step(NamedTuple):
     upgrade: Upgrade | None = None
 
 
-class Steps:
+class ClassChanges:
     """A group's latest *schema* (class description), and the schemas and version upgrades that some rows still lack.
 
     Snapshots include this state only once the group has logged a schema.
@@ -59,9 +60,9 @@ class Steps:
         plain: the state to restore, as returned by `plain()`; None for a group without a schema.
 
     Attributes:
-        count: the number of steps so far, including completed ones; 0 before the group's first schema.
+        count: the number of changes so far, including completed ones; 0 before the group's first schema.
         count_at_sweep_start: `count` when the current sweep began.  The sweep brings every row at least that far.
-        schema: the latest schema, even if it did not need a step.
+        schema: the latest schema, even if it did not need a change.
         common: the parts of the interface that are equal for all objects.
         base: [schema version, body] of a new object, without the additions of any version that is not in effect yet;
             empty before the first schema.
@@ -89,15 +90,17 @@ class Steps:
         self.common = common
         self.base = base
         self._pending = [
-            Step(ClassSchema(*step_schema), time_us, upgrade and Upgrade(*upgrade))
-            for step_schema, time_us, upgrade in pending
+            ClassChange(ClassSchema(*change_schema), time_us, upgrade and Upgrade(*upgrade))
+            for change_schema, time_us, upgrade in pending
         ]
         self.failed_key = failed_key
         self.full_sweep_at_us = full_sweep_at_us
 
     def plain(self) -> list[Any]:
         """Return the state as plain data, for a snapshot."""
-        pending = [[list(step.schema), step.time_us, step.upgrade and list(step.upgrade)] for step in self._pending]
+        pending = [
+            [list(change.schema), change.time_us, change.upgrade and list(change.upgrade)] for change in self._pending
+        ]
         return [
             self.count,
             self.count_at_sweep_start,
@@ -110,9 +113,10 @@ class Steps:
         ]
 
     def changes_objects(self, schema: ClassSchema) -> bool:
-        """Return whether a new schema changes existing objects, and so needs a step and a sweep over all rows.
+        """Return whether a new schema changes existing objects, and so needs a `ClassChange` and a sweep over all rows.
 
-        New initial values, defaults, methods, classes and Enum members need no step, since no stored object holds them.
+        New initial values, defaults, methods, classes and Enum members need none, since no stored object holds
+        them.
         """
         if self.schema is None:
             return True  # The first sweep must rewrite every row, so that the group's checksums cover them all.
@@ -147,30 +151,30 @@ class Steps:
         self.schema = schema
         self.common = {part: interface[part] for part in _COMMON_PARTS if part in interface}
 
-    def add(self, step: Step) -> None:
-        """Append a step that is pending for every existing row."""
-        self._pending.append(step)
+    def add(self, change: ClassChange) -> None:
+        """Append a change that is pending for every existing row."""
+        self._pending.append(change)
         self.count += 1
         # After a failure, the sweep retries only the failed object for a while.  End that wait, so that one failing
-        # object does not delay the new step for the others.
+        # object does not delay the new change for the others.
         self.full_sweep_at_us = 0
 
     def passed(self) -> int:
-        """Return the number of steps that have been applied to every row."""
+        """Return the number of changes that have been applied to every row."""
         return self.count - len(self._pending)
 
-    def after(self, count: int) -> list[Step]:
-        """Return the steps that are still pending for a row to which `count` steps have been applied."""
+    def after(self, count: int) -> list[ClassChange]:
+        """Return the changes that are still pending for a row to which `count` changes have been applied."""
         return self._pending[max(0, count - self.passed()) :]
 
     def end_sweep(self) -> bool:
-        """Drop the steps that the finished sweep has applied.  Return whether more were added during the sweep."""
+        """Drop the changes that the finished sweep has applied.  Return whether more were added during the sweep."""
         self._pending = self.after(self.count_at_sweep_start)
         return bool(self._pending)
 
     def has_upgrades(self) -> bool:
-        """Return whether a pending step raises the version."""
-        return any(step.upgrade for step in self._pending)
+        """Return whether a pending change raises the version."""
+        return any(change.upgrade for change in self._pending)
 
 
 def _changes_annotations(old: Interface, new: Interface) -> bool:

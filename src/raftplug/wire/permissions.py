@@ -1,4 +1,4 @@
-"""A *grant* is the string with a client key's name and rights, such as `web+flags=read+locks=write`.
+"""A client key's *permissions* are a string with its name and rights, such as `web+flags=read+locks=write`.
 
 The key's secret is derived from this text, so a client cannot edit it, and nodes need no table of clients.
 """
@@ -27,7 +27,7 @@ class Right(StrEnum):
     CLUSTER = "cluster"
 
 
-class Grant:
+class Permissions:
     """A client key's name and rights, parsed from a string.  Raises InvalidArgument if the string is invalid."""
 
     def __init__(self, text: str) -> None:

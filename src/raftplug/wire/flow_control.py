@@ -1,11 +1,11 @@
 """Flow control for bulk data between two processes, over any transport.
 
 A transport delivers whole frames in order, so on a slow link a large frame looks like silence and delays every
-heartbeat behind it.  Bulk data therefore waits at the sender, in a *lane* (a queue per target), and is sent in
+heartbeat behind it.  Bulk data therefore waits at the sender, in a queue per target, and is sent in
 fragments as the target's *receipts* (acknowledgements) make room in the `Window`.  Votes, Raft acknowledgements and
-heartbeats bypass the lane.
+heartbeats bypass the queue.
 
-A lane never retransmits.  An item arrives at most once, and if one of its fragments is lost, the whole item is lost.
+A queue never retransmits.  An item arrives at most once, and if one of its fragments is lost, the whole item is lost.
 """
 
 from __future__ import annotations
@@ -33,21 +33,21 @@ from raftplug.errors import MalformedMessage
 from raftplug.wire.reply_line import ReplyLine
 from raftplug.wire.window import LEAST_BYTES, Window
 
-LANE_BYTES: Final = 32 << 20
+QUEUE_BYTES: Final = 32 << 20
 """The most bytes that may wait for one target.  Further items are dropped."""
 TOTAL_BYTES: Final = 64 << 20
 """The most bytes that may wait for all targets before items for clients are dropped.
 
 The same limit applies separately to incomplete received items.
 """
-# Large responses wait in `ReplyLine` while one lane, or all lanes together, hold more than these amounts.  So they
+# Large responses wait in `ReplyLine` while one queue, or all queues together, hold more than these amounts.  So they
 # never reach the limits above.
-_REPLY_LANE_BYTES: Final = 4 << 20
+_REPLY_QUEUE_BYTES: Final = 4 << 20
 _REPLY_TOTAL_BYTES: Final = 48 << 20
 # Responses up to this size have their own `ReplyLine` and extra memory, so they can pass a backlog of large ones.
 _MEDIUM_BYTES: Final = 64 << 10
 _MEDIUM_TOTAL_BYTES: Final = 56 << 20
-# After this many election timeouts of silence, a client loses its lane if others need the memory.
+# After this many election timeouts of silence, a client loses its queue if others need the memory.
 _CROWDED_TIMEOUTS: Final = 2
 # Medium responses up to this total between two ticks are not paced, since receipts would slow down an ordinary load.
 _UNPACED_BYTES: Final = 2 << 20
@@ -57,9 +57,9 @@ _MEDIUM_WINDOWS: Final = 4
 _LARGE_WINDOWS: Final = 8
 _OVERHEAD: Final = 100  # The memory overhead of an item or a fragment.
 _FIELD_BYTES: Final = 2 << 10  # The share of MESSAGE_OVERHEAD that is left for the fields around an item's data.
-_KEPT_TIMEOUTS: Final = 20  # Election timeouts of silence after which a lane, or an incomplete item, is dropped.
+_KEPT_TIMEOUTS: Final = 20  # Election timeouts of silence after which a queue, or an incomplete item, is dropped.
 _HAS_FRAGMENTS: Final = 2  # The first protocol version that supports fragments.
-_IN_LANES: Final = frozenset({APPEND, REQUEST, REPLY, PIECE})
+_QUEUED_KINDS: Final = frozenset({APPEND, REQUEST, REPLY, PIECE})
 _FRAGMENT: Final = Struct("<QIIB")  # Item number, offset, size and kind.  Size 0 asks for a receipt.
 _RECEIPT: Final = Struct("<QQ")  # The nonce of the process that asked, and the number of its request.
 _HEARTBEAT_BYTES: Final = len(Message(APPEND, 0).encode())
@@ -67,13 +67,13 @@ _HEARTBEAT_BYTES: Final = len(Message(APPEND, 0).encode())
 Item = tuple[int, int, bytes]
 
 
-class _Lane:
+class _Queue:
     def __init__(self, window: Window, now: int) -> None:
         self.window = window
         self.items: deque[Item] = deque()
         self.waiting = 0  # Bytes of `items`.
         self.number = self.offset = 0  # The first item's number and send offset, once a fragment of it was sent.
-        self.sent = self.confirmed = 0  # Bytes since the lane was opened.
+        self.sent = self.confirmed = 0  # Bytes since the queue was opened.
         # For each awaited receipt: its number, `sent`, the bytes in flight, the time, and the groups with requests.
         self.bursts: deque[tuple[int, int, int, int, set[int]]] = deque()
         self.heard_us = now  # When the last receipt arrived, or the wait for one began.
@@ -91,8 +91,8 @@ class _Incomplete:
         self.heard_us = 0
 
 
-class Lanes:
-    """Paces an outbox's bulk data with a queue (*lane*) per target, and reassembles received fragments.
+class FlowControl:
+    """Paces an outbox's bulk data with a queue per target, and reassembles received fragments.
 
     Event loop thread only.
 
@@ -123,7 +123,7 @@ class Lanes:
         self._clock = clock
         self._protocol_of = protocol_of
         self._on_progress = on_progress
-        self._lanes: dict[Id, _Lane] = {}
+        self._queues: dict[Id, _Queue] = {}
         self._incomplete: dict[tuple[Any, ...], _Incomplete] = {}  # The least recently heard first.
         self._number = self._waiting = self._received = 0
         self._window_bytes = min(_WINDOW_BYTES, message_room)  # No fragment is larger than the window.
@@ -142,7 +142,7 @@ class Lanes:
     def held(self) -> dict[str, int]:
         """Return the amount currently held of each resource that must eventually be released, by name."""
         return {
-            "bytes in lanes": self._waiting,
+            "bytes in queues": self._waiting,
             "bytes of incomplete items": self._received,
             "replies in line": self._medium.count + self._large.count,
         }
@@ -155,12 +155,12 @@ class Lanes:
         """Ask again for missing receipts, and drop the state of silent peers.  Call about once per heartbeat."""
         now = self._clock()
         oldest = now - _KEPT_TIMEOUTS * self._timeout_us
-        for target, lane in list(self._lanes.items()):
-            is_silent = bool(lane.bursts) and now - lane.heard_us > _CROWDED_TIMEOUTS * self._timeout_us
-            is_in_the_way = is_silent and is_client(target) and self._large.count and self._waiting > LANE_BYTES
-            if lane.heard_us < oldest or is_in_the_way or self._protocol_of(target) < _HAS_FRAGMENTS:
+        for target, queue in list(self._queues.items()):
+            is_silent = bool(queue.bursts) and now - queue.heard_us > _CROWDED_TIMEOUTS * self._timeout_us
+            is_in_the_way = is_silent and is_client(target) and self._large.count and self._waiting > QUEUE_BYTES
+            if queue.heard_us < oldest or is_in_the_way or self._protocol_of(target) < _HAS_FRAGMENTS:
                 self._close(target)
-            elif lane.bursts and now - lane.heard_us >= self._timeout_us // 2:
+            elif queue.bursts and now - queue.heard_us >= self._timeout_us // 2:
                 self.probe(target)
         self._outbox.unpaced_bytes = _UNPACED_BYTES
         self._medium.tick()
@@ -175,18 +175,18 @@ class Lanes:
         if self._protocol_of(target) < _HAS_FRAGMENTS:
             self._close(target)
             return [part for item in items for part in self._split_to_fit(item)]
-        lane = self._open(target)
+        queue = self._open(target)
         urgent = []
         for item in items:
             group, kind, body = item
             needs_turn = kind == REPLY and len(body) > self._small_bytes and is_client(target)
             line = self._large if len(body) > _MEDIUM_BYTES else self._medium
-            if kind not in _IN_LANES:
+            if kind not in _QUEUED_KINDS:
                 urgent.append(item)
             elif not needs_turn or line.admits(target, group, body):
-                self._queue(target, lane, item)
-        burst = self._burst(lane)
-        if not lane.items:
+                self._enqueue(target, queue, item)
+        burst = self._burst(queue)
+        if not queue.items:
             self._outbox.paced.discard(target)
             return urgent + burst
         self._outbox.paced.add(target)
@@ -199,7 +199,7 @@ class Lanes:
         """
         group, kind, body = item
         room = self._message_room
-        if len(body) <= room + _FIELD_BYTES or kind not in _IN_LANES:
+        if len(body) <= room + _FIELD_BYTES or kind not in _QUEUED_KINDS:
             return [item]
         self._number += 1
         return [
@@ -207,52 +207,52 @@ class Lanes:
             for offset in range(0, len(body), room)
         ]
 
-    def _open(self, target: Id) -> _Lane:
-        lane = self._lanes.get(target)
-        if lane is None:
-            lane = self._lanes[target] = _Lane(Window(self._window_bytes, self._timeout_us), self._clock())
-        return lane
+    def _open(self, target: Id) -> _Queue:
+        queue = self._queues.get(target)
+        if queue is None:
+            queue = self._queues[target] = _Queue(Window(self._window_bytes, self._timeout_us), self._clock())
+        return queue
 
-    def _queue(self, target: Id, lane: _Lane, item: Item) -> None:
+    def _enqueue(self, target: Id, queue: _Queue, item: Item) -> None:
         size = len(item[2]) + _OVERHEAD
-        if self._may_queue(target, lane, size):
-            lane.items.append(item)
-            lane.waiting += size
+        if self._may_queue(target, queue, size):
+            queue.items.append(item)
+            queue.waiting += size
             self._waiting += size
 
-    def _may_queue(self, target: Id, lane: _Lane, size: int) -> bool:
-        return lane.waiting + size <= LANE_BYTES and (self._waiting + size <= TOTAL_BYTES or not is_client(target))
+    def _may_queue(self, target: Id, queue: _Queue, size: int) -> bool:
+        return queue.waiting + size <= QUEUE_BYTES and (self._waiting + size <= TOTAL_BYTES or not is_client(target))
 
-    def _burst(self, lane: _Lane) -> list[Item]:
-        """Take as much data from the lane as its window allows, and return it, followed by a request for a receipt."""
+    def _burst(self, queue: _Queue) -> list[Item]:
+        """Take as much data from the queue as its window allows, and return it, followed by a request for a receipt."""
         burst: list[Item] = []
         asking = set()
-        room = lane.room()  # Call this only once: its minimum size applies to the burst, not to each item.
-        while lane.items and room:
-            group, kind, body = lane.items[0]
-            part = body[lane.offset : lane.offset + room]
+        room = queue.room()  # Call this only once: its minimum size applies to the burst, not to each item.
+        while queue.items and room:
+            group, kind, body = queue.items[0]
+            part = body[queue.offset : queue.offset + room]
             if len(part) == len(body):
                 burst.append((group, kind, body))
             else:
-                if not lane.offset:
-                    lane.number = self._number = self._number + 1
-                burst.append((group, FRAGMENT, _FRAGMENT.pack(lane.number, lane.offset, len(body), kind) + part))
+                if not queue.offset:
+                    queue.number = self._number = self._number + 1
+                burst.append((group, FRAGMENT, _FRAGMENT.pack(queue.number, queue.offset, len(body), kind) + part))
             if kind == REQUEST:
                 asking.add(group)
             room -= len(part)
-            lane.sent += len(part)
-            lane.offset += len(part)
-            if lane.offset == len(body):
-                lane.items.popleft()
-                lane.offset = 0
-                lane.waiting -= len(body) + _OVERHEAD
+            queue.sent += len(part)
+            queue.offset += len(part)
+            if queue.offset == len(body):
+                queue.items.popleft()
+                queue.offset = 0
+                queue.waiting -= len(body) + _OVERHEAD
                 self._waiting -= len(body) + _OVERHEAD
         if burst:
             now = self._clock()
-            if not lane.bursts:
-                lane.heard_us = now
+            if not queue.bursts:
+                queue.heard_us = now
             burst.append(self._ask_receipt(group, kind))
-            lane.bursts.append((self._number, lane.sent, lane.sent - lane.confirmed, now, asking))
+            queue.bursts.append((self._number, queue.sent, queue.sent - queue.confirmed, now, asking))
         return burst
 
     def _ask_receipt(self, group: int, kind: int) -> Item:
@@ -261,50 +261,50 @@ class Lanes:
 
     def _on_receipt(self, source: Id, nonce: int, number: int) -> None:
         """Handle a receipt, which confirms that everything sent up to `number` has either arrived or been lost."""
-        lane = self._lanes.get(source)
-        if lane is None or nonce != self._nonce:
+        queue = self._queues.get(source)
+        if queue is None or nonce != self._nonce:
             return
-        lane.heard_us = lane.receipt_us = now = self._clock()
-        was_busy = bool(lane.bursts)
-        while lane.bursts and lane.bursts[0][0] <= number:
-            asked, lane.confirmed, flight, sent_us, asking = lane.bursts.popleft()
+        queue.heard_us = queue.receipt_us = now = self._clock()
+        was_busy = bool(queue.bursts)
+        while queue.bursts and queue.bursts[0][0] <= number:
+            asked, queue.confirmed, flight, sent_us, asking = queue.bursts.popleft()
             if asked == number:
-                lane.window.measure(flight, now - sent_us)
+                queue.window.measure(flight, now - sent_us)
             for group in asking:
                 self._on_progress(source, group, REQUEST)
-        if lane.items and lane.room():
+        if queue.items and queue.room():
             self._outbox.items.setdefault(source, [])  # The next flush calls `pace`.
-        has_all = was_busy and not (lane.bursts or lane.items)
+        has_all = was_busy and not (queue.bursts or queue.items)
         self._medium.on_receipt(source, has_all)
         self._large.on_receipt(source, has_all)
 
     def _close(self, target: Id) -> None:
-        if target in self._lanes:
-            self._waiting -= self._lanes.pop(target).waiting
+        if target in self._queues:
+            self._waiting -= self._queues.pop(target).waiting
             self._outbox.paced.discard(target)
 
     # -- for `ReplyLine` -------------------------------------------------------------------------------------------
 
     def unconfirmed(self, client: Id) -> int:
-        """Return how many bytes are waiting in a client's lane or are in flight to it."""
-        lane = self._open(client)
-        return lane.waiting + lane.sent - lane.confirmed
+        """Return how many bytes are waiting in a client's queue or are in flight to it."""
+        queue = self._open(client)
+        return queue.waiting + queue.sent - queue.confirmed
 
     def has_room(self, client: Id, size: int) -> bool:
-        """Return whether a response of this size may enter the client's lane."""
+        """Return whether a response of this size may enter the client's queue."""
         most = _REPLY_TOTAL_BYTES if size > _MEDIUM_BYTES else _MEDIUM_TOTAL_BYTES
-        return self._open(client).waiting < _REPLY_LANE_BYTES and self._waiting + size <= most
+        return self._open(client).waiting < _REPLY_QUEUE_BYTES and self._waiting + size <= most
 
     def is_heard(self, client: Id, since_us: int) -> bool:
         """Return whether a client has sent a receipt since `since_us`."""
-        return client in self._lanes and self._lanes[client].receipt_us >= since_us
+        return client in self._queues and self._queues[client].receipt_us >= since_us
 
     def send_reply(self, client: Id, group: int, body: bytes) -> None:
         """Send a response with the next flush, without passing it through `ReplyLine` again."""
         if len(body) <= self._small_bytes:
             self._outbox.add(client, group, REPLY, body)
             return
-        self._queue(client, self._open(client), (group, REPLY, body))
+        self._enqueue(client, self._open(client), (group, REPLY, body))
         self._outbox.paced.add(client)
         self._outbox.items.setdefault(client, [])
 
@@ -333,7 +333,7 @@ class Lanes:
                 self._on_progress(source, group, kind)
             return None
         part = body[_FRAGMENT.size :]
-        if kind not in _IN_LANES or not offset < offset + len(part) <= size <= LARGEST_MESSAGE:
+        if kind not in _QUEUED_KINDS or not offset < offset + len(part) <= size <= LARGEST_MESSAGE:
             raise MalformedMessage("an invalid fragment")
         whole = self._assemble((source, nonce, number, group, kind, size), offset, part, size)
         return None if whole is None else (kind, whole)
@@ -374,7 +374,7 @@ def kind_in(fragment: bytes) -> int | None:
 
 
 def _heartbeats(items: list[Item]) -> list[Item]:
-    """For each heartbeat in `items`, return a substitute that can safely overtake the entries queued in a lane.
+    """For each heartbeat in `items`, return a substitute that can safely overtake the queued entries.
 
     The substitute refers to index 0, where every log matches, so no follower rejects it.
     """
