@@ -29,7 +29,7 @@ _STOP_ADVICE: Final = "; if they never end, stop them with `raftplug objects tim
 
 
 class _Backlog(NamedTuple):
-    """When an object's next alarm (wall-clock timer) was due, and how many timers the object has."""
+    """When an object's next alarm was due, and how many timers the object has."""
 
     due_us: int
     size: int

@@ -1,8 +1,8 @@
-"""Loads and upgrades a state after a code change, with or without a *schema* (logged attributes, fields and timers).
+"""Loads and upgrades a state after a code change, with or without a schema.
 
-Once a group has logged a *schema* (the attributes, fields and timers of its class), only log entries extend its state;
-`Shaper` handles that case.  A group whose members are too old for schemas keeps the legacy behavior, in which each load
-adds whatever is new in that replica's code.  This module chooses between the two.
+Once a group has logged a schema, only log entries extend its state; `Shaper` handles that case.  A group whose members
+are too old for schemas keeps the legacy behavior, in which each load adds whatever is new in that replica's code.  This
+module chooses between the two.
 """
 
 from __future__ import annotations

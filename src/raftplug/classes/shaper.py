@@ -1,20 +1,19 @@
-"""Loads a state as stored, and extends it only with logged *schemas*: a class's attributes, fields and timers.
+"""Loads a state as stored, and extends it only with logged schemas.
 
-A *schema* lists a class's attributes, fields and timers, with their initial values.  The leader logs its code's schema,
-so all replicas add whatever a code change introduces at the same entry and with the same values, whichever code they
-run.  See `evolution/__init__.py` for an overview.
+The leader logs its code's schema, so all replicas add whatever a code change introduces at the same entry and with the
+same values, whichever code they run.  See `evolution/__init__.py` for an overview.
 
 The state and the running code may therefore differ in both directions:
 
-* Attributes and fields that only the running code has, as on a canary, are *provisional*.  They hold their initial
+* Attributes and fields that only the running code has, as on a canary, are provisional.  They hold their initial
   values so that the methods can run, but no call changes them, and snapshots, checksums and results omit them.
 * Those that only the state has, as after a code rollback, are kept and written to later snapshots.  Timers whose
-  methods are missing are *held*: they do not run.
+  methods are missing are held: they do not run.
 
-Attributes and fields that a version's schema adds before that version takes effect are *early*: they are stored, but
+Attributes and fields that a version's schema adds before that version takes effect are early: they are stored, but
 not sent to callers.
 
-A state's *interface* is the dict that describes its class; `evolution/schemas.py` lists the keys.
+`evolution/schemas.py` lists the keys of a state's interface.
 
 Every change takes the same steps.  First reload the state from a snapshot of itself (`_read`), which is the only way to
 reach all its objects, including frozen ones.  Then add attributes and timers, and finally call `_fit_to_code`.
@@ -72,7 +71,7 @@ def _missing_defaults(old: Interface, schema: ClassSchema) -> Defaults:
 
 
 class Shaper:
-    """Applies schemas and upgrades to one state, whose *interface* is the stored dict that describes its class.
+    """Applies schemas and upgrades to one state.
 
     Its methods work on reloaded copies of the state's objects, so that `State.replacing` can undo a failure.
 

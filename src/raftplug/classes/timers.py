@@ -1,4 +1,4 @@
-"""A `Replicated` object's timers: calls scheduled in *logged time* (the log's own clock), or by the wall clock.
+"""A `Replicated` object's timers: calls scheduled in logged time, or by the wall clock.
 
 Timers are stored in a tracked dict in the state, the *table*.  So a failed call neither sets nor cancels any, and
 snapshots and checksums cover timers just like attributes.  The table maps timer ids to tuples:
@@ -38,7 +38,7 @@ _WALL: Final = 4
 
 @cython.cclass
 class Timers:
-    """One object's timers, stored by id in `table`, with heaps to find the next one.  A *failed* timer has raised.
+    """One object's timers, stored by id in `table`, with heaps to find the next one.
 
     Except for `delay`, methods that change the table must run within an atomic call.
 
@@ -174,7 +174,7 @@ class Timers:
 
     @cython.ccall
     def first_alarm(self) -> tuple[int, int] | None:
-        """Return the wall-clock time and id of the next wall-clock timer (alarm), or None."""
+        """Return the wall-clock time and id of the next alarm, or None."""
         return self._first(self._alarms, _WALL) if self._alarms else None
 
     @cython.ccall
@@ -261,7 +261,7 @@ def _at(timer: Any, time_us: int) -> tuple[Any, ...]:
 class InitialTimers(Timers):
     """Collects the timers that `__init__` sets, and names them so that they can be matched across code changes.
 
-    Such a timer's *key* is its method name plus its position among that method's timers, as in "purge 1".
+    `evolution/timer_edits.py` defines the keys.
 
     Args:
         late: the keys of the timers that a code change adds to a running group, each with a string from which its id

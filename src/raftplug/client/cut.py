@@ -1,4 +1,4 @@
-"""Takes one snapshot of each of several groups at a *consistent cut*, and has the nodes keep them for a backup.
+"""Takes one snapshot of each of several groups at a consistent cut, and has the nodes keep them for a backup.
 
 An attempt pauses proposals at all leaders, and only then asks for the snapshots.  It counts only if every snapshot lies
 within its group's pause.  docs/internals/cut.md explains why that check is enough.

@@ -1,6 +1,6 @@
 """A *series* of long polls, each of which continues where the last one ended, as those of a watch do.
 
-A node may *push* a result, and keep the request open for the next poll of the series (see `operations.Await`).  The
+A node may push a result, and keep the request open for the next poll of the series (see `operations.Await`).  The
 client's event loop then *offers* that poll, before the caller has asked for it.  If the caller's next query is the
 expected one, it takes the offer, and neither sends a request nor wakes the event loop.
 

@@ -26,7 +26,7 @@ def decode(payload: bytes, construct: Callable[..., _T]) -> _T:
     try:
         return from_plain(data, construct)
     except InvalidArgument as error:
-        # Extra fields mean a later release.  The exception is a known *fence*: an entry that is made too long on
+        # Extra fields mean a later release.  The exception is a known fence: an entry that is made too long on
         # purpose, to stop earlier releases when the group's protocol version rises.
         is_from_later_release = isinstance(data, list) and len(data) > _MAX_FIELDS and payload not in FENCES
         if is_from_later_release:

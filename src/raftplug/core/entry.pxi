@@ -6,7 +6,7 @@ An entry has the same bytes in memory, on the wire and on disk::
     8      8     1     4       4         `length` bytes
 
 The checksum is the CRC-32 of the other fields, seeded with the previous entry's checksum.  So it covers the whole log
-up to this entry, and is also called the entry's *chain value*.  A *block* is a sequence of consecutive entries.
+up to this entry, and is also called the entry's chain value.  A block is a sequence of consecutive entries.
 """
 
 cdef enum:

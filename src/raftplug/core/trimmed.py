@@ -1,8 +1,8 @@
 """Limits the memory of a long-lived (named) session: drops old results, but remembers which numbers were executed.
 
-A client's watermark (the sequence number below which it never retries) advances only over numbers that this client has
-seen executed.  So it gets stuck at a number that was skipped, or was used before the process restarted, and all later
-results stay in the session table.  Forcing the watermark up would wrongly report a skipped number as executed.
+A client's watermark advances only over numbers that this client has seen executed.  So it gets stuck at a number that
+was skipped, or was used before the process restarted, and all later results stay in the session table.  Forcing the
+watermark up would wrongly report a skipped number as executed.
 
 Instead the leader logs a `Trim`, which replaces the lowest results with ranges of executed sequence numbers.  A number
 in a gap between two ranges can still be executed, once.

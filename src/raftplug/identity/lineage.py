@@ -31,7 +31,7 @@ _TIME_BYTES: Final = 6
 
 
 def restored_mark(cluster_id: bytes, at_ms: int = 0) -> bytes:
-    """Return the 16-byte *mark* (id digest and timestamp) recording that this cluster was copied at `at_ms`."""
+    """Return the 16-byte mark recording that this cluster was copied at `at_ms`."""
     digest = hashlib.blake2b(cluster_id, digest_size=_DIGEST_BYTES, person=b"raftplug parent").digest()
     return digest + at_ms.to_bytes(_TIME_BYTES)
 
@@ -161,7 +161,7 @@ def was_abandoned(copy: Side, original: Side) -> bool:
 def is_replaced(side: Side, recovered: bytes, now_ms: int) -> bool:
     """Return whether a cluster must stay down because it is replaced by a recovered node that has since stopped.
 
-    At shutdown, a recovered node leaves a *farewell* record with its `replaces`.  `recovered` concatenates the items
+    At shutdown, a recovered node leaves a farewell record with its `replaces`.  `recovered` concatenates the items
     of all farewells.  Without this check, old nodes could serve stale state while the recovered cluster restarts.
     """
     if side[0].cluster_id not in split_ids(recovered):

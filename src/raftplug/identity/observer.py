@@ -7,7 +7,7 @@ record has been seen to be renewed, and SILENT once a renewal is overdue.
 A renewal also shows the *skew* of the writer's clock.  The times in the records decide which of two conflicting
 clusters keeps running, so a large skew is corrected before the record is passed on.
 
-The directory may also hold *farewells*.  A node of a recovered or restored cluster leaves a farewell at shutdown, with
+The directory may also hold farewells.  A node of a recovered or restored cluster leaves a farewell at shutdown, with
 the ids of the clusters that its cluster replaces, so that their nodes are still refused while it is down.
 """
 

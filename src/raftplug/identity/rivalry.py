@@ -1,9 +1,9 @@
 """Decides which of two conflicting clusters (*rivals*) keeps running, when both serve a group under one key prefix.
 
-Clients could write to either, so one must stop.  Usually one is a *copy*, restored or recovered from the other, its
-*original*.  There is no arbiter.  Instead the nodes of both clusters, and clients, derive the same `Facts` from the
-same discovery records.  The first rule in `RULES` that holds for exactly one of the two clusters decides, so all reach
-the same verdict.  If there is no such rule, `seniority` decides, and it never ties.  `lineage` supplies the history.
+Clients could write to either, so one must stop.  Usually one is a copy of the other (see `lineage`).  There is no
+arbiter.  Instead the nodes of both clusters, and clients, derive the same `Facts` from the same discovery records.  The
+first rule in `RULES` that holds for exactly one of the two clusters decides, so all reach the same verdict.  If there
+is no such rule, `seniority` decides, and it never ties.  `lineage` supplies the history.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from raftplug.identity.lineage import Side
 
 
 class Facts(NamedTuple):
-    """Facts about one cluster ("it") in relation to a conflicting cluster, its *rival*.
+    """Facts about one cluster ("it") in relation to its rival.
 
     Only writes that were acknowledged under this key prefix count.
 

@@ -6,8 +6,8 @@ change an outcome.  It must also be the same in every process, so it has no path
 * A module with a source file is described by the digest of its syntax tree, and so is everything that it imports.
 * Code without a source file is described by its bytecode, and by the values that it refers to.  A value that the code
   also modifies is omitted, because it is state and changes over time.
-* The standard library and raftplug are omitted.  `inspection/libraries.py` distinguishes them from a class's *own*
-  packages and from *other* packages.
+* The standard library and raftplug are omitted.  `inspection/libraries.py` distinguishes them from a class's own
+  packages and from other packages.
 
 Fingerprints are stored in logs.  Any change to what is collected, or to its order, makes unchanged code look edited.
 """

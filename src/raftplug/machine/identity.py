@@ -117,10 +117,7 @@ class Identity:
         return Code(self._base.id if is_own else exact, label[: tag.start()], (id, label), parts, previous)
 
     def is_covered(self, granted: Code) -> bool:
-        """Return whether the code named in a grant covers all the `code_parts` used so far.
-
-        A grant is the log entry that lets one code expose outcomes before they are sealed.
-        """
+        """Return whether the code named in a grant covers all the `code_parts` used so far."""
         return granted.parts is None or self.used <= granted.parts
 
     def is_current(self, granted: Code) -> bool:

@@ -50,7 +50,7 @@ class _Period(NamedTuple):
 
 
 class DiskSpeed:
-    """Decides whether the disk is slow, from the mean sync time in each of the last few measurement *periods*.
+    """Decides whether the disk is slow, from the mean sync time in each of the last few measurement periods.
 
     Event loop thread only.  Times are in µs.
 
@@ -129,7 +129,7 @@ class DiskSpeed:
         return bool(self._periods) and self._periods[-1].least_us > SLOW_US
 
     def _needs_probe(self, now: int) -> bool:
-        """Return whether to make a small test commit (a *probe*), to measure a disk that is otherwise idle.
+        """Return whether to make a probe, to measure a disk that is otherwise idle.
 
         A probe is needed if the last period contradicts `is_slow`, or if a peer has asked for the disk's speed.  A disk
         that is consistently slow is probed only every few periods, to find out whether it has recovered.

@@ -184,7 +184,7 @@ class GroupCommit:
         """Start the commit.  The job gets copies of everything it needs, since it may run in another thread."""
         self.state = COMMITTING
         writes = [write for _, write in self.writes]
-        # The latest known startup (*incarnation*) of each peer; None if this commit need not store them.
+        # The latest known incarnation of each peer; None if this commit need not store them.
         heard = None
         if self.includes_incarnations or self._incarnations.has_unstored:
             self.includes_incarnations = True

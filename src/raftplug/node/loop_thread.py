@@ -1,4 +1,4 @@
-"""Runs a node's event loop in a thread, and moves it to another thread if a *job* (disk or state machine work) blocks.
+"""Runs a node's event loop in a thread, and moves it to another thread if a job (disk or state machine work) blocks.
 
 A node runs disk commits and state machine jobs in the event loop thread, at the end of each iteration, since passing a
 job to another thread costs more than most jobs take.  But a job that blocks must not delay heartbeats, so a second

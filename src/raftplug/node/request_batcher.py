@@ -23,7 +23,7 @@ _ROUND_BYTES = cython.declare(cython.longlong, 32 << 10)
 @cython.final
 @cython.cclass
 class RequestBatcher:
-    """Holds requests back until a quorum has acknowledged the leader's last append, which ends a replication *round*.
+    """Holds requests back until a quorum has acknowledged the leader's last append, which ends a replication round.
 
     Requests are held for one group at a time, and stay in arrival order.
 

@@ -1,6 +1,6 @@
-"""Periodically *scrubs* a node: reads all of its stored data, to detect corruption before the data is needed.
+"""Periodically scrubs a node's stored data, to detect corruption before the data is needed.
 
-A *scrub* checks the journal, and then each group's snapshot and state machine files, one at a time.  Other threads do
+A scrub checks the journal, and then each group's snapshot and state machine files, one at a time.  Other threads do
 the reading.  The event loop only starts each check, and reports corruption to the component that repairs it.  A scrub
 that finds nothing sends no message and makes no commit, so it does not wake an idle cluster.
 

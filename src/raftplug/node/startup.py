@@ -198,7 +198,7 @@ class Startup:
             _logger.warning(text, self._runtime.id)
 
     def _wait_for_rivals_to_stop(self) -> None:
-        """Wait until the nodes of a conflicting cluster (a *rival*) have stopped, and serve nothing meanwhile.
+        """Wait until the nodes of a rival have stopped, and serve nothing meanwhile.
 
         A rival serves the same groups under the same Redis key prefix.  If both clusters served, clients could write to
         either.  The rival's nodes stop when they read this node's discovery record, so keep publishing that record.

@@ -47,7 +47,7 @@ _REDIRECT_S: Final = 0.1  # After a leadership transfer, keep redirecting reques
 def _save_time(loop: NodeLoop, driver: Driver) -> Future[Any] | None:
     """Make a group's leader write its current time to the log, so that the time elapsed so far is not lost.
 
-    Lease deadlines use the time in the log.  If this node is a follower in an idle (*quiesced*) group, it has to send a
+    Lease deadlines use the time in the log.  If this node is a follower in a quiesced group, it has to send a
     request to the leader, and the request's future is returned.  Otherwise the result is None.
     """
     if driver.ticks is None:

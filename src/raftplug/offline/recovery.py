@@ -2,8 +2,8 @@
 
 Each group's log gets a configuration whose only voter is this node, in a new term.  The node then elects itself,
 commits its whole log, and accepts new members.  Entries that only the lost nodes stored are lost; entries that this
-node stored and that were never acknowledged are committed.  The configuration is preceded by a new *epoch*: an offset
-that keeps fencing tokens above any that the lost entries may have issued.
+node stored and that were never acknowledged are committed.  The configuration is preceded by a new epoch, which keeps
+fencing tokens above any that the lost entries may have issued.
 
 The cluster gets a new id, so that frames from the lost nodes are refused if they run again.  It also records that it
 *replaces* the old cluster, whose nodes then stop (see `identity.rivalry`), unless the old cluster removed this node.
@@ -133,8 +133,8 @@ def _scope(storage: RecordStorage) -> Scope:
 def _tie_outcomes(storage: RecordStorage, outcomes: Outcomes, reports: Sequence[dict[str, Any]]) -> None:
     """Update the log checksums in the outcome record, since the recovery may have changed them by lowering terms.
 
-    The outcome record is the file with a checksum of each applied entry's outcome (its result and state change).  A
-    replay after a restart is verified against that file, but only if the file's log checksum matches the log.
+    The outcome record is the file with a checksum of each applied entry's outcome.  A replay after a restart is
+    verified against that file, but only if the file's log checksum matches the log.
     """
     for report in reports:
         record = outcomes.of(report["group"])
@@ -188,8 +188,7 @@ def recovered_id(identity: Identity) -> bytes:
 def sole_voter(storage: RecordStorage, group: str, id: Id, wall_us: int = 0) -> tuple[Write, dict[str, Any]]:
     """Return the storage write that makes node `id` the only voter of a group, and the group's report for `recover`.
 
-    The write also logs a new *epoch*, an offset that keeps new fencing tokens above any that were issued before.  The
-    epoch is based on the wall-clock time `wall_us`.
+    The write also logs a new epoch.  The epoch is based on the wall-clock time `wall_us`.
 
     A corrupt log is truncated before the corruption.  A forged frame may have raised the term so high that no room is
     left for more elections.  In that case the terms are lowered (see `_with_low_terms`).

@@ -1,6 +1,6 @@
 """The subset of a state machine's `Types` that every release of raftplug can read.
 
-Release 0.4.0 added support for more classes, the *later* classes, such as `Fraction` and those with a `StoredAs`.  A
+Release 0.4.0 added support for more classes, the later classes, such as `Fraction` and those with a `StoredAs`.  A
 replica running release 0.3.0 rejects them, so storing one would make the replicas diverge.  The subset is used wherever
 it is unknown which releases will execute an entry: by every `StateMachine`, and for the initial state of a `Replicated`
 class.

@@ -4,12 +4,12 @@ Releases 0.3.0 and 0.4.0 log nothing about a code change.  Instead, each load ad
 timers that this replica's code has gained.  Replicas restart at different indexes, so checksums must exclude these
 additions.  While a member runs such a release, this release must do the same, or the replicas would diverge.
 
-A later *version* of the class may add attributes and fields before that version takes effect.  Their handling depends
-on whether the group has seals (log entries that record the agreed outcome checksum):
+A later version of the class may add attributes and fields before that version takes effect.  Their handling depends
+on whether the group has seals:
 
-* Without seals (0.3.0), they are *hidden*: they exist so that the methods can run, but are neither compared nor stored,
+* Without seals (0.3.0), they are hidden: they exist so that the methods can run, but are neither compared nor stored,
   and are reset to their initial values at the upgrade.
-* With seals (0.4.0), they become *early* at the first entry (`keep_early`): they are stored and compared, so that
+* With seals (0.4.0), they become early at the first entry (`keep_early`): they are stored and compared, so that
   writes during the rollout survive.
 """
 
@@ -58,7 +58,7 @@ class Filling:
             self._start_timers(timers, time_us=0)
 
     def keep_early(self) -> None:
-        """Make the hidden attributes and fields *early*, so that they are stored and compared from now on.
+        """Make the hidden attributes and fields early.
 
         These belong to a class version that is not in effect yet.  In a group with seals, this must run before an entry
         changes them.
@@ -210,7 +210,7 @@ class Filling:
             added = frozenset(declared.get(name, ())).difference(old_fields)
             if added:
                 unsent[classes[name]] = added
-        # Results omit all new fields.  Storage omits only those that are not early (already stored before the upgrade).
+        # Results omit all new fields.  Storage omits only those that are not early.
         early = early_fields(state.types, stored)
         unstored = {}
         for kind, fields in unsent.items():

@@ -1,9 +1,9 @@
 """Iterates over the stored blocks of a group's log, and verifies their checksum chain.
 
-A *block* is a run of consecutive entries, encoded as in messages: each entry is a header and a payload.  A row in the
-"log" table holds one block, numbered by the index of its first entry.  Each entry's checksum continues the previous
-entry's checksum, and the state row stores the last checksum.  So the chain reveals a flipped bit, a missing, outdated
-or misplaced row, and a truncated log.
+A block is encoded as in messages: each entry is a header and a payload.  A row in the "log" table holds one block,
+numbered by the index of its first entry.  Each entry's checksum continues the previous entry's checksum, and the state
+row stores the last checksum.  So the chain reveals a flipped bit, a missing, outdated or misplaced row, and a truncated
+log.
 """
 
 from __future__ import annotations

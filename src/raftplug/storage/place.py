@@ -1,7 +1,7 @@
 """Distinguishes a data directory that is restarted in the same location from one that was copied or moved.
 
 A copy has the same identity as its original, and the two must never run at the same time.  So a starting node needs to
-know whether the directory's earlier processes have exited.  Each process is identified by a random *nonce*.
+know whether the directory's earlier processes have exited.  Each process is identified by a random nonce.
 
 The file `place` has two lines.  The first has the host's boot id, and the directory's device and inode.  If those are
 unchanged, holding the directory's lock proves that the processes that ran in this location have exited.  The second

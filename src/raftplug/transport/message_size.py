@@ -1,8 +1,7 @@
 """Size limits that follow from a transport's `largest_message`.
 
-A message carries one *frame*, which holds *items*: requests, results and Raft's messages.  An item that is too large
-for one message is sent in fragments (wire/flow_control.py).  That requires messages of at least 64 KiB.  With smaller
-ones, the settings must keep every item within one message.
+A message carries one frame.  An item that is too large for one message is sent in fragments (wire/flow_control.py).
+That requires messages of at least 64 KiB.  With smaller ones, the settings must keep every item within one message.
 """
 
 from __future__ import annotations

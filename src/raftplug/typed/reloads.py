@@ -1,7 +1,7 @@
 """Recognizes classes that a notebook has reloaded.  That happens in two ways:
 
 - Running a cell again, or `importlib.reload`, *redefines* a class: its name then refers to a new class.
-- IPython's `%autoreload` *patches* a class: it overwrites the functions in place, including raftplug's wrappers, and
+- IPython's `%autoreload` patches a class: it overwrites the functions in place, including raftplug's wrappers, and
   assigns the new methods.  For larger edits it redefines the class as well.
 
 raftplug analyzes each class only once, and a running node relies on the result.  So a patched class is not analyzed

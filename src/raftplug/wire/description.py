@@ -105,7 +105,7 @@ class GroupEntry(NamedTuple):
 
 
 class Decider(NamedTuple):
-    """Names the *deciding group*, which chooses the initial members of new groups.
+    """Names the deciding group.
 
     See `raftplug.node.registry.deciding`.
 

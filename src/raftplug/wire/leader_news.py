@@ -1,7 +1,7 @@
 """Notifies a group's active clients of a new leader, so that they need not wait for their retry timers.
 
 A client subscribes at every node.  It also tells the nodes when a request is late, so that they check on their leader.
-All these messages are *notes*, which are only hints: if one is lost, the client finds the leader by retrying.
+All these messages are notes, which are only hints: if one is lost, the client finds the leader by retrying.
 """
 
 from __future__ import annotations

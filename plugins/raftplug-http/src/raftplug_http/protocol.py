@@ -1,4 +1,4 @@
-"""Wraps uvicorn's protocol, to limit incomplete requests and to answer small requests *directly*, bypassing uvicorn.
+"""Wraps uvicorn's protocol, to limit incomplete requests and to answer small requests directly, bypassing uvicorn.
 
 First, this protocol limits clients that do not send a complete request: it bounds a header's size, the time a header
 may take to arrive, and how long a connection may be idle.  Such clients could otherwise use up the memory or the file

@@ -58,7 +58,7 @@ def chunks(items: list[T], size: int = MAX_COUNT) -> Iterator[list[T]]:
 
 
 def cancel(lease: int, tickets: list[int], unused: bool = True) -> Request:
-    """Build the request that undoes earlier `reserve` requests, given their tickets (request numbers within the lease).
+    """Build the request that undoes earlier `reserve` requests, given their tickets.
 
     Those requests stop waiting for a job, and any jobs that they have reserved are released.  With `unused`, these
     reservations do not count towards the jobs' attempt limits.

@@ -2,7 +2,7 @@
 
 JSON has fewer types than Python: "1.50" may be a str or a Decimal, and an array may be a list, a tuple or a set.  So
 the type is inferred from the value's *place*: its annotation and the values stored there (expectations.py).  If that is
-not possible, the value is rejected, since a wrong type would make some later call fail.  Only a *tag*, such as
+not possible, the value is rejected, since a wrong type would make some later call fail.  Only a tag, such as
 {"~str": "1.50"}, overrides the type of a stored value, and nothing overrides an annotation.
 
 If a part's JSON equals that of the stored part, the stored part is kept.  So details that JSON omits, such as a time
@@ -100,7 +100,7 @@ def _expects_only(kind: type, place: Place) -> bool:
 
 
 class Converter:
-    """Converts the JSON in a *correction* (an operator's replacement of attribute values) to typed Python values.
+    """Converts the JSON in a correction to typed Python values.
 
     Args:
         types: the classes that the object may store.

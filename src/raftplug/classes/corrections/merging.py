@@ -1,4 +1,4 @@
-"""Applies a *correction* (an operator's edit of stored values) in place, so that shared objects stay shared.
+"""Applies a correction in place, so that shared objects stay shared.
 
 All changes are planned before any is made.  An object may be reachable by several paths, and the operator may have
 edited only one of them.  If the other paths were compared after that edit was applied, their old values would undo it.

@@ -1,4 +1,4 @@
-"""Finds the parts of a stored value whose type would be changed by an operator's edit (a *correction*).
+"""Finds the parts of a stored value whose type would be changed by a correction.
 
 JSON can hide a type change: "1.50" may be a str or a Decimal.  So this module compares encoded values, whose tags name
 their types.

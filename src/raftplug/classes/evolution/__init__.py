@@ -4,7 +4,7 @@
 code.  If each replica added new attributes whenever it loaded a snapshot, they would add them at different indexes,
 perhaps with different values.  And a code change that renames an attribute would silently leave its data behind.
 
-**The solution.**  The leader logs the *schema* of its class: the attributes, fields and timers that a new state has,
+**The solution.**  The leader logs the schema of its class: the attributes, fields and timers that a new state has,
 with their initial values.  Every replica applies that entry, whatever code it runs; nothing else adds to the state
 (`classes/shaper.py`).  In addition, each load compares the code with the stored state, and rejects a code change that
 would lose data.  Stored keys and some identifiers say "shape" for schema, and "edit" for a code change.

@@ -30,7 +30,7 @@ class Declarations:
     Args:
         kind, definition: the running class, and its `Definition`.
         attributes: the attribute names that `__init__` assigns, for the root class and for each nested class.
-        stored: the interface (class description) in the snapshot.
+        stored: the interface in the snapshot.
         is_newer: whether the class has a later version than the state.
 
     Attributes:

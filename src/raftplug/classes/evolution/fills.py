@@ -1,4 +1,4 @@
-"""Fills in new fields while a snapshot loads, with defaults from a *schema* (a class description in the Raft log).
+"""Fills in new fields while a snapshot loads, with defaults from a schema.
 
 The values come from the schema, not from the running code.  So every replica stores the same values, even for a field
 or class that its code lacks.  Each object gets a separate copy, decoded from the schema's bytes.

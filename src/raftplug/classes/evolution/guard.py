@@ -1,4 +1,4 @@
-"""Checks the running code against a state's *interface*: the stored description of its class's names and types.
+"""Checks the running code against a state's interface.
 
 Both nodes and the `rehearse` command use these checks.
 

@@ -1,12 +1,12 @@
-"""Records past class changes in a state's *interface* (the stored description of its class), to detect renames.
+"""Records past class changes in a state's interface, to detect renames.
 
 A code change that adds `accounts`, and a later one that drops `balances`, are each harmless.  Together they may be a
 rename that never moved the values.  `losses.py` can reject that only if the state records when each name was added and
 removed.
 
 A *place* is where values are stored: "Row.note" for a field, and ".balance" for an attribute of the root object.
-The history is kept under two keys of the interface (the class description stored with a state).  Schemas before
-protocol 5 have neither key.  `schemas.py` lists the other keys; "shape" is present once the state has had a schema.
+The history is kept under two keys of the interface.  Schemas before protocol 5 have neither key.  `schemas.py` lists
+the other keys; "shape" is present once the state has had a schema.
 
 usage    describes the code that produced a schema:
          assigned  the names that its methods assign
@@ -48,7 +48,7 @@ _MAX_EARLIER: Final = 8  # A rollback is recognized if it returns to one of this
 
 
 def place_of(owner: str, field: str) -> str:
-    """Return the qualified name (*place*) of a field of the class `owner`, such as "Row.note".
+    """Return the place of a field of the class `owner`, such as "Row.note".
 
     Interfaces list pydantic private attributes with a "~" prefix, which is removed here.
     """
@@ -171,9 +171,8 @@ def is_rollback(old: Interface, new: Interface) -> bool:
 def continued(old: Interface, new: Interface, is_upgrade: bool) -> Interface:
     """Return the updated "usage" and "history" entries for a state whose interface changes from `old` to `new`.
 
-    "usage" says which names the code uses.  "history" says which code change added each *place* (an attribute or field,
-    such as "Row.note"), and which places were dropped.  `is_upgrade` is true if the state moves to a higher class
-    version, so that `migrate` runs.
+    "usage" says which names the code uses.  "history" says which code change added each place, and which places were
+    dropped.  `is_upgrade` is true if the state moves to a higher class version, so that `migrate` runs.
     """
     if USAGE not in new:
         return {}
@@ -261,7 +260,7 @@ def awaiting(old: Interface, new: Interface, version: int) -> Interface:
 def history_of(interface: Interface) -> dict[str, Any]:
     """Return a state's "history" entry, which says when each attribute and field was added or dropped.
 
-    If there is none, assume that the state has always had its current attributes and fields.  That excludes the *early*
+    If there is none, assume that the state has always had its current attributes and fields.  That excludes the early
     fields, which belong to a class version that is still being rolled out.
     """
     if HISTORY in interface:

@@ -1,4 +1,4 @@
-"""Finds stored values that a code change would make unreachable.  A *place* is an attribute or field ("Row.note").
+"""Finds stored values that a code change would make unreachable.
 
 Only stored data counts.  A property, method or constant with the name of a stored attribute does not hold its value.
 
@@ -6,8 +6,7 @@ A change that only drops an attribute is accepted, because a rollback is such a 
 state.  A change that also adds an attribute or field looks like a rename, and there is no way to tell whether it is.
 So it is rejected until `migrate` mentions the old name, either to move the values or to delete them.
 
-A *place* is where values are stored: "Row.note" for a field, and ".balance" for an attribute of the root object.
-`LossCheck` works in three steps:
+`LossCheck` checks places (see history.py) in three steps:
 
 1. It compares the places that the running code declares or assigns with the state's history (`history.py`).  For most
    loads nothing differs, and the check ends here.
@@ -49,15 +48,15 @@ _ABSENT: Final = object()
 
 
 class LossCheck:
-    """Collects *obstacles*: reasons to reject the running code, because it would lose values in one stored state.
+    """Collects obstacles: reasons to reject the running code, because it would lose values in one stored state.
 
     Code is rejected only if it differs from the class that the state records, so a state that has the running code's
-    schema always passes.  A *place* names an attribute or field, such as "Row.note".
+    schema always passes.
 
     Args:
         classes: the running code's classes, by stored name; the root class has the empty name.
         own, usage: the running code's schema, and the names that the code mentions.
-        stored: the state's interface (class description).
+        stored: the state's interface.
         is_newer: whether the class has a later version than the state.
 
     Attributes:

@@ -1,4 +1,4 @@
-"""Limits the effect on calls and reads of *provisional* attributes and fields, which only this replica's code has.
+"""Limits the effect on calls and reads of provisional attributes and fields, which only this replica's code has.
 
 An attribute or field is *provisional* while only this replica's code has it, as on a canary: no logged schema has added
 it to the state yet.  It holds its initial value, so that the new methods can run.  But the other replicas lack it, and

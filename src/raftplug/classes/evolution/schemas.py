@@ -1,4 +1,4 @@
-"""Defines a class's *schema* (its names and initial values) and a state's *interface* (its stored class description).
+"""Defines a class's schema and a state's interface.
 
 A *schema* has everything that a class gives to a state: attributes, fields and timers, with their initial values.  A
 log entry carries it as plain data, so a replica can apply it without having that code.  An *interface* is the dict in
@@ -48,7 +48,7 @@ class ClassSchema(NamedTuple):
     """A class's attributes, fields, timers and defaults, as plain data that a replica with any code can apply.
 
     Attributes:
-        version, interface: the version and the interface (class description) of a new state.
+        version, interface: the version and the interface of a new state.
         methods: the names that a timer could call.
         chain, initial: the checksum and the snapshot body of a new state.
         late: like `initial`, but with the ids that timers get when they are added to a running state; empty if

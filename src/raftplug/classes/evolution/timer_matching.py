@@ -1,7 +1,7 @@
 """Matches the timers that `__init__` sets across changes to the class, to determine which of them are new.
 
 A running state must get each `__init__` timer exactly once: a second copy of a periodic timer would double its work,
-and a timer that has already run must not run again.  A timer's *key*, such as "expire 2" for the second timer of the
+and a timer that has already run must not run again.  A timer's key, such as "expire 2" for the second timer of the
 method `expire`, cannot identify it.  Keys are positional, so reordering or inserting timers gives a key to a different
 timer.  The interface therefore lists each timer under "calls", with checksums of its arguments and its delay.
 """

@@ -52,7 +52,7 @@ class ClassChange(NamedTuple):
 
 
 class ClassChanges:
-    """A group's latest *schema* (class description), and the schemas and version upgrades that some rows still lack.
+    """A group's latest schema, and the schemas and version upgrades that some rows still lack.
 
     Snapshots include this state only once the group has logged a schema.
 

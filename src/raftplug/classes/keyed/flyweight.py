@@ -1,4 +1,4 @@
-"""Loads a row into the *flyweight* (the single instance of the user's class), and converts the loaded object.
+"""Loads a row into the flyweight, and converts the loaded object.
 
 A request loads its object through the cache (execution.py).  Checks, trial migrations and corrections need a row as it
 is stored, or only partly converted, so they use this module instead.  Nothing here stores an object.

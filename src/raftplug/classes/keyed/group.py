@@ -10,7 +10,7 @@ from raftplug.classes.keyed.class_changes import Upgrade
 
 @dataclass(slots=True)
 class GroupState:
-    """The totals over all objects, the class's version, and the progress of the sweep (the background migration).
+    """The totals over all objects, the class's version, and the progress of the sweep.
 
     Snapshots store the fields by position, so new ones go last and need a default.
 

@@ -1,4 +1,4 @@
-"""Applies log entries that change the class of all keyed objects: a new *schema* (class description) or version.
+"""Applies log entries that change the class of all keyed objects: a new schema or version.
 
 Such an entry does not rewrite any row.  It records a class change to be applied to the rows later (see
 class_changes.py), schedules a sweep, and computes the *template*: the initial state of new objects.
@@ -133,7 +133,7 @@ class SchemaChange:
             self._flyweight.migrate(key, schema, upgrade)
 
     def _migrate_template(self, schema: ClassSchema | None, upgrade: Upgrade) -> None:
-        """Load the initial state from which new objects are copied (the template), and migrate it to the new version.
+        """Load the template, and migrate it to the new version.
 
         The result stays in the flyweight as the currently loaded object.
         """
@@ -143,7 +143,7 @@ class SchemaChange:
         self._flyweight.migrate(NEW_OBJECT, schema, upgrade._replace(time_us=0))
 
     def _record_upgrade(self, schema: ClassSchema | None, upgrade: Upgrade) -> None:
-        """Record a version upgrade as pending, until the background migration (the sweep) has converted all rows."""
+        """Record a version upgrade as pending, until the sweep has converted all rows."""
         if schema is not None:
             self._add_change(ClassChange(schema, upgrade.time_us, upgrade))
             return
@@ -172,7 +172,7 @@ class SchemaChange:
         group.sweep_due = min(due, group.sweep_due or due)  # Do not postpone a batch that is due sooner.
 
     def _start_objects_with(self, schema: ClassSchema) -> None:
-        """Build the initial state from which new objects are copied (the template).
+        """Build the template.
 
         It comes from the logged `schema`, not from this replica's code, so that it is the same on all replicas.
         """

@@ -1,4 +1,4 @@
-"""Applies an operator's manual edit (a *correction*) to a keyed object that cannot be loaded because `migrate` fails.
+"""Applies a correction to a keyed object that cannot be loaded because `migrate` fails.
 
 The correction applies to the row as stored, before migration.  It takes effect only if the object can then be migrated.
 """

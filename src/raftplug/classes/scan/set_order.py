@@ -62,7 +62,7 @@ _CONSUMING_METHODS: Final = ("fromkeys", "format", "from_iterable")
 
 
 class SetOrder:
-    """Tracks sets through one function, and collects *uses*: places where a set's order becomes observable.
+    """Tracks sets through one function, and collects the uses of their order.
 
     Attributes:
         uses: the uses of a set's order found so far, excluding those that an enclosing expression has canceled.

@@ -1,6 +1,4 @@
-"""Records which SQLite rows recently changed, so that a replica can resynchronize from just those rows (a *patch*).
-
-A *patch* resynchronizes a replica by copying only the changed rows; see keyed/patches.py.
+"""Records which SQLite rows recently changed, so that a replica can resynchronize from a patch (keyed/patches.py).
 
 Each store commit adds one *span* to the `changes` table: two log indexes, `low` and `high`, and a superset of the keys
 that the entries in (low, high] changed.  The oldest spans are dropped to limit the table's size.  A replica that is
@@ -23,7 +21,7 @@ if TYPE_CHECKING:
     from sqlite3 import Connection
 
 INDEX: Final = "index"
-"""The key of the log index in a commit's head (the encoded non-row state).
+"""The key of the log index in a commit's head.
 
 A head has this key only if all replicas in that state have identical rows.
 """
@@ -37,7 +35,7 @@ _MAX_BYTES: Final = 8 << 20
 
 
 class Changes:
-    """The keys of changed rows.  Each SQLite commit saves its keys as a *span*, with the log index range they cover.
+    """The keys of changed rows.  Each SQLite commit saves its keys as a span, with the log index range they cover.
 
     Attributes:
         keys: the keys of the changed rows, by table.

@@ -19,8 +19,8 @@ def stored_form(state: State, store: Store, ledger: Ledger) -> list[Any] | None:
     """Return an object in its stored form, for `raftplug objects show`: [class version, encoded state, clock offset].
 
     The object is the one whose key the query names (`here.key`), or else the group's single instance.  Return None if
-    that key has no object.  The clock offset is the wall clock minus the logged time (the group's replicated clock) in
-    µs, or None if that is unknown.  It lets the caller show timer deadlines as dates.
+    that key has no object.  The clock offset is the wall clock minus the logged time in µs, or None if that is unknown.
+    It lets the caller show timer deadlines as dates.
     """
     if here.key is not None:
         if Table(store, "objects").get(here.key) is None:

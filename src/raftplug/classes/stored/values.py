@@ -72,7 +72,7 @@ class Body(NamedTuple):
 
 
 class BodyDecoder:
-    """Decodes stored objects one by one, from a snapshot or rows.  An object's *body* is its attributes and timers.
+    """Decodes stored objects one by one, from a snapshot or rows.  An object's body is its attributes and timers.
 
     Args:
         pieces: the byte stream, in chunks.

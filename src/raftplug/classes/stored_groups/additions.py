@@ -32,7 +32,7 @@ class Addition(NamedTuple):
 
 
 class Conversion(NamedTuple):
-    """Updates objects that were stored with one class description (*schema version*) to what methods would see.
+    """Updates objects that were stored with one schema version to what methods would see.
 
     Attributes:
         stored_version: the version of the class that wrote the rows.
@@ -62,7 +62,7 @@ class Conversion(NamedTuple):
 
 
 def conversions(head: dict[str, Any]) -> dict[int, Conversion]:
-    """Return a `Conversion` for each schema version (numbered class description) that rows may have, by number.
+    """Return a `Conversion` for each schema version that rows may have, by number.
 
     `head` is the decoded metadata of a snapshot of a group that stores one object per key.
     """
@@ -78,7 +78,7 @@ def _conversion(header: dict[str, Any], newest: Interface, group: GroupState, ch
     """Work out what must be added to the objects that were stored with the class description `header`.
 
     Args:
-        header: the class version, and the attribute and field names (the *interface*), of those objects.
+        header: the class version, and the interface, of those objects.
         newest: the attribute and field names of a newly created object.
         group: the group's metadata, including its current class version.
         changes: the logged class changes that have not been applied to all objects yet.

@@ -169,8 +169,7 @@ class Contents:
     def require_converted(self) -> None:
         """Raise UpgradePending if any object is in an old format that only the user's class can convert.
 
-        An example is an object on which `migrate` has not run yet.  The nodes convert such objects in a background
-        pass, the *sweep*.
+        An example is an object on which `migrate` has not run yet.  The nodes convert such objects in the sweep.
         """
         unconverted = {number for number, conversion in self._conversions.items() if conversion.needs_class}
         if not unconverted:
@@ -225,7 +224,7 @@ class Contents:
             yield owner, [name for _, name in own]
 
     def _rows(self) -> Iterator[tuple[bytes, int, bytes]]:
-        """Yield each object's key, schema version (the number of its class description) and encoded content."""
+        """Yield each object's key, schema version and encoded content."""
         for table, rows in self._frames.rows():
             if table != "objects":
                 return  # The "objects" table comes first, so there are no more objects.

@@ -112,7 +112,7 @@ class Outages:
             return False
         if raft.role == LEADER or raft.configuration.may_lead(self._own_id):
             return True
-        # Learners and witnesses never campaign, so they keep naming a leader that has stepped down.  An idle (quiesced)
+        # Learners and witnesses never campaign, so they keep naming a leader that has stepped down.  A quiesced
         # group has no heartbeats to show that, so there the reachable voters decide.
         return now - raft.contact <= self._timeout_us or (raft.quiesced and self._reaches_quorum(driver.group))
 

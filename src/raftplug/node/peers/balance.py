@@ -132,8 +132,7 @@ def _is_ready_to_lead(driver: Driver) -> bool:
     has_caught_up = raft.leader_commit - driver.applied <= driver.settings.keep_entries and not raft.repairing
     leader_report = driver.agreement.reports.current().get(raft.leader)
     has_leaders_code = leader_report is not None and leader_report.code == verifier.code.id
-    # The code matches if it is the leader's code, or if the log has a *grant* for it: an entry that lets this code
-    # answer callers before the replicas have compared their outcomes (results and state changes).
+    # The code matches if it is the leader's code, or if the log has a grant for it.
     computes_alike = verifier.trail.is_granted or has_leaders_code
     gravest_status = driver.replica_status.statuses[0]
     return has_caught_up and computes_alike and gravest_status is Status.SERVING

@@ -2,7 +2,7 @@
 
 If thousands of groups campaign at the same instant, the responses arrive only after the election timeouts, and the
 elections start over.  So a node limits its concurrent elections.  An overloaded node runs one at a time.  The groups
-that it leads then quiesce (stop their heartbeats while idle), which frees capacity for more elections.
+that it leads then quiesce, which frees capacity for more elections.
 
 Repeatedly failing elections back off, so that a group gets a leader even if a round trip exceeds the election timeout.
 """

@@ -41,7 +41,7 @@ class _Activity:
 
 
 class Lateness:
-    """Asks the transport whether a leader is still connected when it is *late*: unusually silent for its traffic.
+    """Asks the transport whether a leader is still connected when it is late.
 
     Event loop thread only.  Times are in µs.
 
@@ -129,8 +129,8 @@ class Lateness:
     def _check_if_late(self, id: Id, activity: _Activity, now: int) -> int:
         """Ask the transport whether leader `id` is still connected, if it is late.  Return when to check again.
 
-        This is called only for a leader that has recently had work.  If its traffic is heavy (*busy*), it is late after
-        a short silence.  Otherwise it is late when it misses a heartbeat.
+        This is called only for a leader that has recently had work.  A busy one is late after a short silence.
+        Otherwise it is late when it misses a heartbeat.
         """
         heard_at = self._peers.heard_at(id)
         is_busy = now < activity.busy_until
@@ -157,8 +157,7 @@ class Lateness:
     def _measure_traffic(self, now: int) -> None:
         """Classify each leader by its traffic since the last call, which decides how soon its silence counts as late.
 
-        A leader that has sent more than heartbeats is *active*, and is late when it misses a heartbeat.  A leader that
-        has sent much more is also *busy*, and is late after a short silence.
+        A leader that has sent more than heartbeats is active.  A leader that has sent much more is also busy.
         """
         elapsed_us = max(now - self._counted_at, self._heartbeat_us)
         self._counted_at = now

@@ -1,7 +1,7 @@
 """Tracks when each other node was last heard, and which nodes are *lost*: silent for longer than a timeout.
 
-An idle group *quiesces*: it stops its own heartbeats and election timers.  Only the heartbeats between nodes can then
-reveal a failure.  So when a peer is lost, returns or restarts, the groups that it shares with this node must be woken.
+While a group is quiesced, only the heartbeats between nodes can reveal a failure.  So when a peer is lost, returns or
+restarts, the groups that it shares with this node must be woken.
 """
 
 from __future__ import annotations

@@ -47,7 +47,7 @@ class _PreVote(NamedTuple):
 
 
 class Succession:
-    """After a leader fails, lets the voters take turns to start a pre-vote.  A *round* gives each voter one turn.
+    """After a leader fails, lets the voters take turns to start a pre-vote.
 
     This class schedules this node's turns, and starts each pre-vote when it is due.
 

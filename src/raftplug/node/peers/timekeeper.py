@@ -48,7 +48,7 @@ class _Pause(NamedTuple):
 
 
 class Timekeeper:
-    """Decides which wall-clock time a leader logs: its own, unless it is *outvoted* by most voters' clocks.
+    """Decides which wall-clock time a leader logs: its own, unless it is outvoted by most voters' clocks.
 
     Event loop thread only.  Times are in µs.
 

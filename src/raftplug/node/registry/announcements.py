@@ -1,4 +1,4 @@
-"""Publishes a node's *discovery record* in the transport's directory, where clients and new nodes find it.
+"""Publishes a node's discovery record in the transport's directory, where clients and new nodes find it.
 
 The record lists the node's cluster, its groups and their leaders.  It is renewed every few seconds to show that the
 node is running.  After a leader change it is renewed sooner, so that clients find the new leader.
@@ -159,7 +159,7 @@ class Announcements:
         return any(isinstance(record, dict) and (record.get("nonce"), record.get("at")) in own for record in directory)
 
     def leave(self) -> None:
-        """At shutdown, leave a *farewell* record in the directory, which lists the clusters that this cluster replaces.
+        """At shutdown, leave a farewell record in the directory.
 
         A recovery, for example, replaces an old cluster with a new one.  A node of the old cluster may return while
         this node is down, and without the farewell it could not learn that it was replaced.

@@ -11,8 +11,8 @@ anything.  A group with the same voters then takes over in two steps:
    even if it is started again.
 2. It takes the role once all voters have reported the claim, and so also the groups that the old group created.
 
-The functions here are pure, and `list_writer` applies them.  Their `nodes` argument has the *profile* of each running
-node: what the node has reported about its configuration and its disk (see `profiles`).
+The functions here are pure, and `list_writer` applies them.  Their `nodes` argument has the profile of each running
+node (see `profiles`).
 """
 
 from __future__ import annotations

@@ -5,7 +5,7 @@ other what they know to be committed, and the holders' leaders copy that into th
 (`known_groups`), so any holder may add or remove a group, and all copies converge.
 
 The exception is a new group's initial members, which cannot be merged: two different choices would give one group name
-two logs.  So only the *deciding group* chooses them (`deciding`).  A new group is created in these steps:
+two logs.  So only the deciding group chooses them (`deciding`).  A new group is created in these steps:
 
 1. A node is configured for a group that is not on its disk.  It runs a replica without members, and reports the group
    as *waiting* in its profile.
@@ -43,7 +43,7 @@ of groups.  With a single holder, the list could not change while that group has
 
 
 class GroupList:
-    """Tracks the cluster's group list on one node.  A few groups, the *holders*, store a copy of it in their logs.
+    """Tracks the cluster's group list on one node.  The holders store a copy of it in their logs.
 
     The node's other components access the list through this class.  Event loop thread only.
 
@@ -184,7 +184,7 @@ class GroupList:
         """Act on the committed group list: stop removed groups, and bootstrap new ones.  Call once per heartbeat.
 
         Args:
-            has_profiles: whether any node's profile (its report of its options and disk) changed since the last call.
+            has_profiles: whether any node's profile changed since the last call.
             running: the running nodes, including this one.
 
         Returns: the drivers of the holders whose copy of the list may need an update.
@@ -233,9 +233,9 @@ class GroupList:
         if group not in known.past_deciders or known.is_memberless(group):
             return True
 
-        # This group has been the *deciding group*, the only one that may create new groups.  It passes that role to a
-        # successor in a log entry.  Keep it running until a node that runs the successor knows of that entry.
-        # Otherwise the entry might exist only in a log that nobody runs, and no group could create groups any more.
+        # This group has been the deciding group.  It passes that role to a successor in a log entry.  Keep it running
+        # until a node that runs the successor knows of that entry.  Otherwise the entry might exist only in a log that
+        # nobody runs, and no group could create groups any more.
         decider = known.decider
         if group == decider.group:
             return False

@@ -1,4 +1,4 @@
-"""Chooses the initial members of new groups.  This runs on the leader of the *deciding group*, which creates groups.
+"""Chooses the initial members of new groups.  This runs on the leader of the deciding group.
 
 A new group copies the members of an existing group.  The `peers` option is ignored, because it may be out of date and
 may differ between nodes.  The choice is stored in the group list, as `GroupEntry.founders`.

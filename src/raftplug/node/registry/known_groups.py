@@ -1,7 +1,7 @@
 """What one node knows about the cluster's groups, merged from its own disk and from the other nodes.
 
-The group list has several copies, each in the log of a *holder*: one of the first few groups of some node.  The fields
-of a list entry are monotonic (`GroupEntry.merged`), so merging the copies in any order gives the same result.
+The group list has several copies, each in the log of a holder.  The fields of a list entry are monotonic
+(`GroupEntry.merged`), so merging the copies in any order gives the same result.
 
 Committed and logged information are kept apart.  *Committed* information may be acted on.  Information that is only
 *logged* on this disk may still be rolled back, but may also be committed without this node knowing, so the node must do
@@ -38,7 +38,7 @@ class Holder(NamedTuple):
 class KnownGroups:
     """One node's view of the cluster's group list, which is merged from copies stored in the logs of a few groups.
 
-    `GroupList` keeps it up to date, in the event loop thread.  A *holder* is a group that stores a copy of the list.
+    `GroupList` keeps it up to date, in the event loop thread.
 
     Args:
         profiles: what each node has reported about its configuration and its disk.
@@ -47,7 +47,7 @@ class KnownGroups:
 
     Attributes:
         entries: the committed lists, merged.
-        decider: the newest deciding group (which creates new groups) in the committed lists.  See `deciding`.
+        decider: the newest deciding group in the committed lists.  See `deciding`.
         past_deciders: every deciding group that this process has seen, including the current one.
         disputed: the groups for which two committed lists name different initial members.
         stored: the groups that exist according to this disk, whether they are running or not.
@@ -150,7 +150,7 @@ class KnownGroups:
         return [preferred, *(holder.members for holder in self.cluster_holders)]
 
     def configured_nodes(self, configuration: Configuration) -> dict[Id, Profile]:
-        """Return the profile (reported options and disk contents) of each running node, and of members that are down.
+        """Return the profile of each running node, and of members that are down.
 
         For a member that is down, this is its last known profile.  The members are those of `configuration` and of the
         groups that store the group list.

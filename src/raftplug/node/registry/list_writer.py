@@ -1,7 +1,7 @@
-"""Computes the group list that the leader of a *holder* (a group that stores the list) should log next.
+"""Computes the group list that the leader of a holder should log next.
 
 `updated_description` runs whenever the node has new information.  It merges that information, passes on the role of
-*deciding group* if necessary (see `deciding`), and, in the deciding group, creates the waiting groups.
+deciding group if necessary (see `deciding`), and, in the deciding group, creates the waiting groups.
 `changed_description` implements `raftplug groups add` and `raftplug groups remove`.
 
 A `Decider` names the deciding group.  Its `epoch` is 0 while there is none, 1 for the first one, and increases with
@@ -69,7 +69,7 @@ def updated_description(
 
 
 def _first_decider(known: KnownGroups, holder: str, groups: Mapping[str, GroupEntry]) -> Decider:
-    """Choose the cluster's first *deciding group*, the only group that may create new groups.
+    """Choose the cluster's first deciding group.
 
     This is needed in a new cluster, or in one from a release that had no deciding group.  The first group in name order
     is chosen.  Return an empty `Decider` if the cluster may already have a deciding group, since two of them could
@@ -110,7 +110,7 @@ def _successor(
 def _takeover_step(known: KnownGroups, holder: str, configuration: Configuration, newest: Decider) -> Decider | None:
     """Return the record that `holder` should log next to take over the role of creating new groups, or None.
 
-    Only the *deciding group* creates groups, and `newest` is the latest record of which group that is.  If no node
+    Only the deciding group creates groups, and `newest` is the latest record of which group that is.  If no node
     starts that group any more, a group with the same voters takes over in two steps.  First it logs a claim (`heir`).
     Then, once all voters have reported the claim, it takes the role.  None means that `holder` cannot proceed now.
     """

@@ -1,9 +1,9 @@
-"""Checks a node's options against the cluster *description* (metadata in each group's configuration), and updates it.
+"""Checks a node's options against the cluster description, and updates it.
 
-The *description* is part of each group's configuration, and names the cluster and the group's state machine.  It lets a
-node detect that it is misconfigured, and stop before the wrong state machine misreads the data.
+The description names the cluster and the group's state machine.  It lets a node detect that it is misconfigured, and
+stop before the wrong state machine misreads the data.
 
-Each node reports its own configuration to the others in a *profile* (`profiles`).  A leader stores a name for the first
+Each node reports its own configuration to the others in a profile (`profiles`).  A leader stores a name for the first
 time only once a quorum has reported it, so that one node's mistake cannot become authoritative.  It changes a stored
 name only once all members report the new one, so that a rolling rename can be rolled back.
 
@@ -56,7 +56,7 @@ class Declared:
 
 
 class Registry:
-    """Checks and updates each group's description, using *profiles*: each node's report of its options and its disk.
+    """Checks and updates each group's description, using the nodes' profiles.
 
     Event loop thread only.
 
@@ -64,7 +64,7 @@ class Registry:
         identity: the data directory's identity.
         declared: the node's configuration.
         machines: the name of each group's state machine.
-        profiles: exchanges profiles (reports of a node's configuration and disk) with the other nodes.
+        profiles: exchanges profiles with the other nodes.
         drivers: the replicas that run on this node, by group.
         groups: the cluster's group list.
         outsiders: finds the nodes that share no group with this one.
@@ -278,8 +278,8 @@ class Registry:
             if is_named or driver.settings.accept_changed_outcomes:
                 continue
             if driver.replay.has_failed_throughout(driver.applied):
-                # A replay is verified against the outcomes (results and state changes) that were recorded earlier.
-                # Discard these failures, or the right state machine would later be checked against them.
+                # A replay is verified against the outcomes that were recorded earlier.  Discard these failures, or the
+                # right state machine would later be checked against them.
                 driver.replay.forget_outcomes()
                 raise WrongDirectory(
                     f"every transition in the log of group {group!r} fails with the state machine "

@@ -75,7 +75,7 @@ class _Application:
 
 @dataclass(kw_only=True, eq=False)
 class Joining:
-    """Decides whether a running node continues, bootstraps, joins, waits or stops, and carries out that *verdict*.
+    """Decides whether a running node continues, bootstraps, joins, waits or stops, and carries out that verdict.
 
     Event loop thread only.
 
@@ -171,7 +171,7 @@ class Joining:
         return record._replace(cluster_id=self.identity.id or b"")  # The disk may not have the id yet.
 
     def record(self) -> NodeRecord:
-        """Return the discovery record to announce, and save its run history (the node's past activity) to disk."""
+        """Return the discovery record to announce, and save its run history to disk."""
         own = self.own()
         self.last_location.save(self.storage.identity.cluster_id)
         return own
@@ -373,8 +373,8 @@ class Joining:
 
     def _pursue_applications(self, now: int) -> None:
         """Send or follow up the join requests, for a limited number of groups per call."""
-        # Until this node knows the cluster id, it trusts only nodes that have sent it a *greeting*: a message that
-        # echoes its random nonce, and so cannot be old (see `cluster_identity`).  Prompt the other nodes to send one.
+        # Until this node knows the cluster id, it trusts only nodes that have sent it a greeting (see
+        # `cluster_identity`).  Prompt the other nodes to send one.
         if self.identity.id is None:
             for node in self._cluster_records:
                 self.greet(node.id)

@@ -1,4 +1,4 @@
-"""Detects stale copies of a data directory, by accepting only its latest *incarnation* (the process that opened it).
+"""Detects stale copies of a data directory, by accepting only its latest incarnation.
 
 An *incarnation* is one opening of a data directory.  Incarnations are ordered by a *boot* counter and identified by a
 random *nonce*.  A node stores the latest incarnation that it has heard from for each other node.
@@ -64,7 +64,7 @@ _BELIEVED = Verdict(believed=True)
 
 
 class Incarnations:
-    """Tracks each node's and client's latest incarnation, identified by a *boot* (start) counter and a random nonce.
+    """Tracks each node's and client's latest incarnation.
 
     Args:
         heard: the node incarnations that were stored on disk.  Client incarnations are not stored.
@@ -200,7 +200,7 @@ def may_answer(items: Iterable[tuple[int, int, bytes]]) -> bool:
 
 
 def _listed_nonce(frame: Frame, boot: int) -> int | None:
-    """Return the nonce (random process id) of the sender's start number `boot`, or None if the frame does not list it.
+    """Return the nonce of the sender's start number `boot`, or None if the frame does not list it.
 
     A frame may list the earlier incarnations of its sender's data directory, as a first boot number followed by nonces.
     """
@@ -217,8 +217,8 @@ def _listed_nonce(frame: Frame, boot: int) -> int | None:
 def incarnations_item(identity: Identity, boot: int | None = None) -> bytes:
     """Encode a list of this data directory's earlier incarnations, which a peer uses to rule out a stale copy.
 
-    The format is a boot (start) number, followed by the nonce (random process id) of that boot and of each later one.
-    The list covers the most recent earlier boots, or only `boot` if that is given.
+    The format is a boot (start) number, followed by the nonce of that boot and of each later one.  The list covers the
+    most recent earlier boots, or only `boot` if that is given.
     """
     if boot is None:
         nonces = identity.past[-_LISTED:]

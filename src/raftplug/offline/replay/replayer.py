@@ -73,8 +73,8 @@ class Replayer:
             progress(applier.applied - base, target - base)
         snapshot = self._save(last, file)
 
-        # The seal (the logged outcome checksum) that covers the target may cover later entries too.  Execute those as
-        # well, so that the checksums can be compared.
+        # The seal that covers the target may cover later entries too.  Execute those as well, so that the checksums can
+        # be compared.
         changed = applier.changed
         while changed > self.check.trail.verified and self.check.next_seal is not None:
             self._run_job(NEVER)

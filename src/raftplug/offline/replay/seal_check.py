@@ -1,9 +1,8 @@
 """Decides whether a replay has reproduced the group's original outcomes; see docs/internals/agreement.md.
 
-A *seal* is a log entry that records the agreed checksums of all outcomes up to an index, and the code that decided
-them.  This module uses a replica's `Seals` and `Trail`, but is stricter than its `Verifier`.  A replica may give a
-state the benefit of the doubt, since a later digest would expose a wrong state, and another member has the right one.
-A replay gets no such second chance.
+A seal also names the code that decided its outcomes.  This module uses a replica's `Seals` and `Trail`, but is stricter
+than its `Verifier`.  A replica may give a state the benefit of the doubt, since a later digest would expose a wrong
+state, and another member has the right one.  A replay gets no such second chance.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Finds the archived entries that lead from one group's backup to a restore point, before any of them is executed.
 
 This first pass reports gaps and corrupt files before the slow work begins.  It also collects facts that the log records
-only after the entry they concern: that the entry was skipped, and its seal (the agreed outcome checksum).
+only after the entry they concern: that the entry was skipped, and its seal.
 """
 
 from __future__ import annotations

@@ -6,8 +6,7 @@ The other voters have a pending `migrate`, so only this leader's code can comput
 killed and restarted with the new code, no member could reach the state that callers have seen.  Saving before each seal
 means that a kill leaves the same state on disk as a graceful shutdown.
 
-As at shutdown, the saved state is marked as unproven, and is not offered to other members until its seal (the log entry
-with the outcome checksums) is committed.
+As at shutdown, the saved state is marked as unproven, and is not offered to other members until its seal is committed.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ _FIRST_PAUSE_US: Final = 60_000_000
 
 
 class EarlySave:
-    """Delays each *seal* (the log entry with outcome checksums that responses wait for) until the state is saved.
+    """Delays each seal until the state is saved.
 
     It stops waiting if the save takes too long.  Event loop thread only.
 

@@ -1,10 +1,10 @@
-"""Decides when healthy replicas may overrule the result checksums (a *seal*) that were logged from corrupt state.
+"""Decides when healthy replicas may overrule a seal that was logged from corrupt state.
 
 This is Rule Retract in docs/internals/agreement.md.
 
-A seal (the log entry with the leader's outcome checksums) normally stands whatever the other members compute, because a
-caller may know its outcomes.  But some corruption, such as a lost page write, is detected only after the leader has
-responded and sealed.  No healthy replica can ever match that seal, and the only state that does match it is wrong.
+A seal normally stands whatever the other members compute, because a caller may know its outcomes.  But some corruption,
+such as a lost page write, is detected only after the leader has responded and sealed.  No healthy replica can ever
+match that seal, and the only state that does match it is wrong.
 
 So a replica that finds its files corrupt *retracts* the outcomes that it has computed, by saying so in its reports.  If
 a majority of the voters diverge from a seal of those outcomes, with the same code and all in the same way, the leader

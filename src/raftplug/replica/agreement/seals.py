@@ -1,4 +1,4 @@
-"""Reads SEAL log entries.  Most hold a *seal*: the leader's checksums of the results of all entries up to an index.
+"""Reads SEAL log entries.
 
 A *seal* contains the leader's checksums of all outcomes up to an earlier index.  A *grant* lets the code that it names
 execute the following entries, and respond to their callers, before they are sealed; no other code may execute them
@@ -6,7 +6,7 @@ meanwhile.
 
 A seal comes after the entries that it covers, but a replica needs the seal before it executes them: the seal permits
 their execution, and says where to stop and compare.  So SEAL entries are read ahead of the state machine, as soon as
-they are committed.  A *position* is the index of a SEAL entry itself.
+they are committed.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ class Grant(NamedTuple):
 
 
 class Seals:
-    """Tracks the seals to be matched, and the *grant*: the entry that lets one code respond without awaiting a seal.
+    """Tracks the seals to be matched, and the grant.
 
     It reads them from a replica's committed SEAL entries.  Event loop thread only.
 

@@ -11,7 +11,7 @@ applier.py            applies each entry once, in log order.  Its helpers:
   machine_snapshots.py  captures and restores the state machine's state
   guard.py              creates the errors for a state machine that fails outside a transition
 results.py            converts a return value or an exception to a result; checksums.py computes its checksum
-trail.py              keeps the checksums since the last seal (logged checksums) that this replica matched
+trail.py              keeps the checksums since the last seal that this replica matched
 replay.py             compares the checksums with the outcome record after a restart
 job.py                runs one state machine job at a time; pace.py decides whether jobs need a dedicated thread
 headroom.py           gives the replay of a sealed entry more stack

@@ -1,7 +1,7 @@
 """Takes digests of a state machine's state, which let replicas detect that they have diverged.
 
 Equal results do not prove equal states.  So all replicas call the state machine's `digest` at the same indexes, and
-compare the digests: through the leader's logged checksums (*seals*), or by a vote if the group has no seals yet.
+compare the digests: through seals, or by a vote if the group has no seals yet.
 
 Computing a digest may read the whole state, so optional digests are limited to a small share of the time.
 """

@@ -1,4 +1,4 @@
-"""Runs state machine *jobs* (such as applying entries or answering reads) in the event loop or a dedicated thread.
+"""Runs state machine jobs (such as applying entries or answering reads) in the event loop or a dedicated thread.
 
 A *job* is any work that calls the state machine: applying entries, answering reads, capturing or loading a snapshot.
 State machines are not thread-safe, so jobs never overlap.  They normally run in the event loop, which avoids a thread

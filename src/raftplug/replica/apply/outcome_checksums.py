@@ -1,7 +1,7 @@
-"""Computes a checksum of each log entry's outcome (result and state change), for replicas to compare.
+"""Computes a checksum of each log entry's outcome, for replicas to compare.
 
-The leader records these checksums in a log entry called a *seal*, and the other replicas compare their own checksums
-with it: see `raftplug.replica.agreement`.  An entry's checksum covers the state machine's return value, or the kind of
+The leader records these checksums in a seal, and the other replicas compare their own checksums with it: see
+`raftplug.replica.agreement`.  An entry's checksum covers the state machine's return value, or the kind of
 exception that it raised.  If the state machine *tracks* its changes, as a `Replicated` class does, the checksum covers
 the state changes.
 
@@ -29,7 +29,7 @@ _ONE_ZERO: Final = array("I", [0])  # Repeating it is the quickest way to make a
 @cython.cclass
 @cython.infer_types(True)
 class OutcomeChecksums:
-    """The outcome checksums of one *job*: a series of entries that the state machine applies without interruption.
+    """The outcome checksums of one job.
 
     Each job gets new arrays, so the owner may keep an earlier job's arrays.
 
@@ -106,7 +106,7 @@ class OutcomeChecksums:
 
     @cython.cfunc
     def add_schema_change(self, index: cython.longlong) -> None:
-        """Mix the state changes made by a new schema (a class's attributes and defaults) into an entry's checksum."""
+        """Mix the state changes made by a new schema into an entry's checksum."""
         # One entry may also have a failed migration.  Some replicas call `add_failed_migration` before this method, and
         # others after it.  XOR gives the same checksum in either order.
         self.values[index - self._first] ^= self._take_effects()

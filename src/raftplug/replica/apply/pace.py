@@ -11,7 +11,7 @@ two cases:
   tolerates; shorter waits count if they occur in many consecutive jobs.  Time that the thread may have spent waiting
   for the GIL or for a processor is subtracted.
 
-Neither case counts *overhead*: garbage collections, checkpoints, and row writes.  A job is judged by its slowest *step*
+Neither case counts *overhead*: garbage collections, checkpoints, and row writes.  A job is judged by its slowest step
 (one call, or one run of entries), so that many fast calls do not add up to a slow one.
 
 On a busy host, a job spends most of its time waiting for a processor.  That time, the *slack*, is added to the time
@@ -151,7 +151,7 @@ def _time_in_run_queue_us() -> int:
 @cython.cclass
 @cython.infer_types(True)
 class Pace:
-    """Times a state machine's *jobs* (units of work, such as a batch of entries), and picks the thread to run them.
+    """Times a state machine's jobs, and picks the thread to run them.
 
     The thread that runs a job calls `begin`, `did` and `end`.  The event loop thread then calls `judge`.
 

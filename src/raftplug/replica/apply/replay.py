@@ -1,4 +1,4 @@
-"""Checks a restart's log replay against the *outcome record*, a file with a checksum for each applied entry.
+"""Checks a restart's log replay against the outcome record.
 
 A restarted replica rebuilds its state by applying the log again, possibly with different code.  To detect whether that
 changes results that callers have already received, each replica keeps an *outcome record* on disk: one checksum for
@@ -180,7 +180,7 @@ class Replay:
         """Return whether the replay cannot finish without a leader.
 
         There are two such cases.  Callers may have seen entries that this replica does not know to be committed.  Or
-        there is no leader, and the next entry still needs a seal (a log entry that records its agreed outcome).
+        there is no leader, and the next entry still needs a seal.
         """
         lacks_seal = self._replica_status.has(Status.WAITING) and self._raft.leader is None
         lacks_entries = max(self._raft.commit, self._committed) < self._served
@@ -228,8 +228,8 @@ class Replay:
     def _compare(self, first: int, checksums: array[int]) -> None:
         """Raise MachineFailed if a replayed outcome differs from the record, unless `accept_changed_outcomes` is set.
 
-        This applies only to entries before the group's first seal (a log entry with the agreed outcome checksums).  If
-        a later entry differs, the replica copies another member's state instead.
+        This applies only to entries before the group's first seal.  If a later entry differs, the replica copies
+        another member's state instead.
         """
         if self._applier.abilities.on_disk:
             return

@@ -1,4 +1,4 @@
-"""Chooses how many entries the state machine applies in one *run*, that is, between two readings of the clock.
+"""Chooses how many entries the state machine applies in one run, that is, between two readings of the clock.
 
 A job must end within its time budget, or it delays the event loop and therefore the heartbeats.  But reading the clock
 after each entry is expensive, and a state machine that takes batches or commits to disk pays a fixed cost for each run.

@@ -1,9 +1,8 @@
-"""Decides at which entry the state of a `Replicated` class gets a new *schema*: its attributes and their defaults.
+"""Decides at which entry the state of a `Replicated` class gets a new schema.
 
 During a rollout, replicas run different code, and each code has an id.  The *author* of an entry is the code that
-decides its outcome: the code named in the entry's seal (the log entry that records the agreed outcome), or this
-replica's code while there is no seal.  All replicas must reach the author's state, so only the author's schema may take
-effect.  That happens in one of two ways:
+decides its outcome: the code named in the entry's seal, or this replica's code while there is no seal.  All replicas
+must reach the author's state, so only the author's schema may take effect.  That happens in one of two ways:
 
 * The schema is *logged* in a TICK entry.  It takes effect if the code that logged it is the author, or if any code may
   be the author.
@@ -103,9 +102,9 @@ class SchemaApplier:
     @cython.cfunc
     def apply_logged(self, index: cython.longlong, logged_by: bytes, schema: bytes, context: ApplyContext) -> None:
         """Apply a schema that a leader logged in the TICK entry `index`.  `logged_by` identifies that leader's code."""
-        # For each entry, the group agrees on which code determines the outcome (result and state change).  Ignore the
-        # schema unless that is the code that logged it.  So if a node with different code is elected and immediately
-        # transfers leadership, it leaves no trace in the state.  (This is rule Author in docs/internals/agreement.md.)
+        # For each entry, the group agrees on which code determines the outcome.  Ignore the schema unless that is the
+        # code that logged it.  So if a node with different code is elected and immediately transfers leadership, it
+        # leaves no trace in the state.  (This is rule Author in docs/internals/agreement.md.)
         if self._may_decide(logged_by):
             self._change(index, schema, context)
 

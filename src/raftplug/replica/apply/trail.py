@@ -1,9 +1,8 @@
-"""Keeps each entry's outcome checksum until a *seal*, a log entry with the group's agreed checksums, matches.
+"""Keeps each entry's outcome checksum until a seal matches.
 
-A *seal* is a log entry with the leader's checksums of all outcomes up to an earlier index.  To check a seal, or to
-create one, a replica needs its own checksums up to that index, which it cannot know in advance.  So it keeps one
-checksum per entry, and drops the checksums once a seal has matched.  Snapshots include the trail, so that a mismatch is
-detected again after a restart.
+To check a seal, or to create one, a replica needs its own checksums up to that index, which it cannot know in advance.
+So it keeps one checksum per entry, and drops the checksums once a seal has matched.  Snapshots include the trail, so
+that a mismatch is detected again after a restart.
 
 There are two series of checksums.  `results` ignores the order of the items in a result, while *orders* depends on it.
 They are separate because an order that varies between processes must not be mistaken for a code change.  A seal
@@ -36,10 +35,9 @@ def may_change(kind: cython.longlong, payload: bytes) -> cython.bint:
 class Trail:
     """The *trail*: this replica's checksums for the entries after `verified`, the last index that matched a seal.
 
-    It also holds the agreement protocol's limits on the next job.
+    It also holds the agreement protocol's limits on the next job, because compiled code reads them for every job.
 
-    A seal is a log entry that records the agreed outcome checksums.  `Execution` appends to the trail after each job.
-    The limits are stored here because compiled code reads them for every job.  Event loop thread only.
+    `Execution` appends to the trail after each job.  Event loop thread only.
 
     Args:
         has_orders: whether the order of the items in results is compared.

@@ -1,4 +1,4 @@
-"""Calls the state machine with transitions, and converts what it returns or raises into an *outcome*.
+"""Calls the state machine with transitions, and converts what it returns or raises into an outcome.
 
 * A transition that belongs to a session (a *request*) is first looked up in the session table, which is part of the
   replicated state.  A client that retries a request gets the recorded result, so the state machine does not see the
@@ -46,7 +46,7 @@ _IN_BATCH: Final[Outcome] = (UNKNOWN, None)  # Placeholder for a transition's ou
 @cython.cclass
 @cython.infer_types(True)
 class TransitionApplier:
-    """Applies the transitions of one *job* (a series of log entries) at a time.  A *position* is an offset in the job.
+    """Applies the transitions of one job at a time.  A *position* is an offset in the job.
 
     Args:
         abilities: the state machine's capabilities.

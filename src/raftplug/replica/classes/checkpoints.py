@@ -1,4 +1,4 @@
-"""A *checkpoint* saves the changed rows of a keyed-object state machine, so that a restart replays few log entries.
+"""Saves the changed rows of a keyed-object state machine, so that a restart replays few log entries.
 
 Such a state machine stores its objects as rows in its own file.  A snapshot must read all rows, so snapshots are rare.
 A *checkpoint* commits only the changed rows to that file, together with a *note*: the log position, and everything that
@@ -202,9 +202,8 @@ class Checkpoints:
     def job(self, index: int, is_final: bool = False) -> Callable[[], None]:
         """Return a function that begins a checkpoint of the current state, which is the state at `index`.
 
-        The caller runs the function as a job (a unit of the state machine's work), and then calls `start_writer`.  If
-        `is_final`, this is the checkpoint at shutdown, which needs no further steps: the function waits until the rows
-        are written.
+        The caller runs the function as a job, and then calls `start_writer`.  If `is_final`, this is the checkpoint at
+        shutdown, which needs no further steps: the function waits until the rows are written.
         """
         raft = self._raft
         applier = self._applier

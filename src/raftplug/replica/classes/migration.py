@@ -1,4 +1,4 @@
-"""Keeps newly deployed code from serving while its `migrate` method is *pending*: it has yet to convert the state.
+"""Keeps newly deployed code from serving while its `migrate` method is pending: it has yet to convert the state.
 
 Until then, the new code determines no call's or timer's outcome, and serves no query.  This is Rule Migrate in
 docs/internals/agreement.md.
@@ -136,7 +136,7 @@ class Migration:
         return not has_old_voter and self._versions.confirmed() > self._applier.sessions.tick.version
 
     def needs_tick(self) -> bool:
-        """Return whether the next tick (a log entry with the time and the state machine's version) would migrate."""
+        """Return whether the next tick would migrate."""
         return self._versions.agreed() > self._applier.sessions.tick.version
 
     def refusal(self, proposal: Propose) -> str | None:

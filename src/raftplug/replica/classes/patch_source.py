@@ -1,4 +1,4 @@
-"""Creates *patches*: the rows changed since an index, which repair a diverged member without a whole snapshot.
+"""Creates patches, which repair a diverged member without a whole snapshot.
 
 A member whose keyed objects have diverged reports the last index at which its state was correct.  The source takes a
 checkpoint (see `checkpoints`), and omits the rows that have not changed since that index.  What remains is the patch.
@@ -48,7 +48,7 @@ def has_skip(log: Any, since: int) -> bool:
 
 
 class PatchSource:
-    """Builds patches on request from the last *checkpoint*: the state as saved in the state machine's own file.
+    """Builds patches on request from the last checkpoint.
 
     Event loop thread only.
     """

@@ -28,7 +28,7 @@ _REMEDY: Final = (
 
 
 class Trial:
-    """Dry-runs `migrate` (a *trial*), and repeats a failed trial once the state has changed.  Event loop thread only.
+    """Dry-runs `migrate` (a trial), and repeats a failed trial once the state has changed.  Event loop thread only.
 
     Attributes:
         has_passed: whether a trial of `migrate` has succeeded in this process.

@@ -35,7 +35,7 @@ def hand_over(driver: Driver, now: int) -> None:
 def wake_voters(driver: Driver) -> None:
     """Wake the other members of an idle group, so that their election timers run again.
 
-    An idle (quiesced) group has no election timers.  Its members assume that the leader works as long as its node sends
+    A quiesced group has no election timers.  Its members assume that the leader works as long as its node sends
     heartbeats, which this node still does.  Any Raft message wakes them, so send one that has no other effect: a
     pre-vote response with term 0.
     """

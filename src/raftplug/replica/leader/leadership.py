@@ -242,7 +242,7 @@ class Leadership:
     def _unlogged_us(self) -> int:
         """Return how much time passed under the previous leader after its last log entry, µs; 0 if that is unknown.
 
-        An idle (quiesced) group does not log the time.  So this replica measured the idle period while it was a
+        A quiesced group does not log the time.  So this replica measured the idle period while it was a
         follower, and as the new leader adds that period to the last time in the log.
         """
         raft = self._raft

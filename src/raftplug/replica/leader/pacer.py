@@ -6,7 +6,7 @@ writes into the next one an *allowance*: the number of items that would have fil
 * A call waits for at most one slice, so a slice is short.
 * Only one working tick is in flight.  If commits are slow, short slices would leave the state machine idle most of the
   time, so the slice grows with the round trip.  Calls take longer then anyway.
-* Raft does not say how far a follower has *applied* the log.  A slower one would fall ever further behind, and a
+* Raft does not say how far a follower has applied the log.  A slower one would fall ever further behind, and a
   failover would have to wait for it.  So the leader asks its followers, and pauses between slices while one lags.
 """
 

@@ -1,6 +1,6 @@
 """Quiesces idle groups (stops their heartbeats), so that a node with thousands of groups pays only for the busy ones.
 
-A quiesced group sends no heartbeats, runs no quorum check and has no election timer.  Instead, the *nodes* monitor each
+A quiesced group sends no heartbeats, runs no quorum check and has no election timer.  Instead, the nodes monitor each
 other.  Once per heartbeat interval, a node sends one empty item to each node with which it shares a group, unless busy
 groups are sending heartbeats there anyway (see `NodeLoop`).  That one item stands for all groups.  The protocol never
 affects terms, votes or entries, so a bug in it can delay an election, but cannot break Raft's safety:
@@ -11,7 +11,7 @@ affects terms, votes or entries, so a bug in it can delay an election, but canno
 * A follower of that leader and term agrees if its log ends at that index, is on disk, and is known to be committed.  It
   quiesces and replies with QUIESCE_RESPONSE.
 * Once all followers have agreed, the leader quiesces before its next heartbeat.  A follower that lags or does not reply
-  keeps the leader awake.  A member is left out only if the leader's node has lost contact with the member's *node*, and
+  keeps the leader awake.  A member is left out only if the leader's node has lost contact with the member's node, and
   the members that agreed must form a quorum.
 
 A group wakes when:

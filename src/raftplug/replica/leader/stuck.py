@@ -76,7 +76,7 @@ class Stuck:
         raft = self._raft
         if raft.stable == raft.log.last_index or raft.role != LEADER:
             # No write is pending, or this replica does not lead, so stop timing the disk.  This method does not run
-            # while the group is idle (quiesced), and that idle time must not be charged to the next write.
+            # while the group is quiesced, and that idle time must not be charged to the next write.
             self.stable = -1
         else:
             self.begin_write(now)

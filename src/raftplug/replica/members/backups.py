@@ -1,8 +1,8 @@
 """Records when a group was last backed up, and reports a backup that is too old.
 
-The time is stored in the group's *description*, the metadata that is logged with its membership configuration.  So
-every replica knows the time, and it survives restarts and leader changes.  If an archive is configured, the backup's
-last index is stored too.  All of this is disabled unless `max_backup_age_ms` or `archive_dir` is set.
+The time is stored in the group's description.  So every replica knows the time, and it survives restarts and leader
+changes.  If an archive is configured, the backup's last index is stored too.  All of this is disabled unless
+`max_backup_age_ms` or `archive_dir` is set.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Decides whether a *frame* (one process's batch of messages) is from this cluster, even before the cluster has an id.
+"""Decides whether a frame is from this cluster, even before the cluster has an id.
 
 At first, the initial members recognize each other only by *names*: a digest of the groups and of the first voters' ids.
 Two clusters may have the same digest, on two Redis servers or one after the other.  So the first leader logs the
@@ -56,7 +56,7 @@ class ClusterIdentity:
 
         A process that does not know the cluster id yet sends `names` instead, a digest of the initial groups and
         voters.  An earlier cluster may have had the same digest.  So while this node lacks the id, it trusts another
-        node only after a *greeting*: a message that echoes this process's random nonce, and so cannot be old.
+        node only after a greeting.
         """
         if self.id is not None:
             if frame.cluster_id == self.id:

@@ -6,7 +6,7 @@ the leader *pins* these ids by logging them in the configuration.  From then on,
 not counted, and the process that sends them is told to stop (DISPLACED).  `replacement` admits a new directory safely.
 
 The first such entry also determines the cluster id: see `cluster_identity`.  The same entries keep the group's
-*description* up to date: the metadata that is logged with its membership, such as the name of its state machine.
+description up to date.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ class DirectoryIds:
         joined: whether this member joined a group that already had a log, and so is not an initial member.
 
     Attributes:
-        heard: the directory id of each member that responded in this term before its directory was pinned (logged).
+        heard: the directory id of each member that responded in this term before its directory was pinned.
         lost: the members that lost entries in this term, and the last index that each had acknowledged.
     """
 
@@ -149,8 +149,7 @@ class DirectoryIds:
         """As the leader, log a new configuration if the current one is incomplete.
 
         Besides the members, a configuration stores each member's data directory id, the cluster id, and the group's
-        *description* (metadata such as the name of its state machine).  In a new cluster, the first such entry of one
-        designated group also determines the cluster id.
+        description.  In a new cluster, the first such entry of one designated group also determines the cluster id.
 
         Args:
             elected_us: when this replica was elected, µs.

@@ -1,7 +1,7 @@
 """Checks, on the leader, that a change of voters leaves a quorum that can commit.
 
 Raft itself accepts any change.  But an operator who removes a healthy voter while another is down stops the group,
-which then cannot commit the change that would repair it.  So the request waits while the leader *probes* the members.
+which then cannot commit the change that would repair it.  So the request waits while the leader probes the members.
 A member counts as working if it responds after the probe began, and has all entries that were committed at that time.
 """
 

@@ -32,7 +32,7 @@ class Probe(NamedTuple):
 
 
 class Probes:
-    """Tracks *probes*.  A probe times a pending request about one member, across all the retries of that request.
+    """Tracks probes.  A probe times a pending request about one member, across all the retries of that request.
 
     The gap between two retries counts as at most `timeout_us`.  Otherwise a pause of this process would look like a
     long silence from the member.
@@ -63,7 +63,7 @@ class Probes:
 
 
 class Liveness(Probes):
-    """A leader's *probes*: checks of whether a member responds, each lasting while one request is being retried.
+    """A leader's probes, each lasting while one request is being retried.
 
     Each probe covers one member, except that the id None stands for all members.
     """

@@ -1,4 +1,4 @@
-"""Carries out membership changes, and tracks whether this member is a *witness*: a voter without a state machine.
+"""Carries out membership changes, and tracks whether this member is a witness.
 
 `plan` turns a request into its target configuration.  The leader checks that the target leaves a working quorum (see
 `live_quorum`), and passes it to Raft, which goes through joint consensus (Ongaro 2014 §4.3).  The caller gets a
@@ -254,7 +254,7 @@ class Membership:
                 caller.reply(MALFORMED, str(error))
 
     def _change_description(self, caller: RemoteCaller, wanted: Description, index: int) -> None:
-        """Log a new group description (metadata in the configuration), and respond once it is committed."""
+        """Log a new group description, and respond once it is committed."""
         now = self._raft.configuration
         if wanted == description_of(now):
             target = now.leave_joint()  # Nothing to change: use the current members as the target.

@@ -98,7 +98,7 @@ class Proposals:
         """
         refusal, free_entries, free_bytes = self.room()
         # Log the current time ahead of the proposals, but only if some will be accepted.  Otherwise an overloaded
-        # leader's log would grow without limit from these time entries (ticks) alone.
+        # leader's log would grow without limit from ticks alone.
         if self._ticks is not None and free_bytes >= 0 and free_entries > 0:
             self._ticks.begin_proposals()
         on_queued = self._states.note_queued if self._states.are_wanted() else None

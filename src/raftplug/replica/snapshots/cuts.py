@@ -1,4 +1,4 @@
-"""One replica's part in the *consistent cuts* at which backups copy several groups: see docs/internals/cut.md.
+"""One replica's part in the consistent cuts at which backups copy several groups: see docs/internals/cut.md.
 
 A leader pauses proposals, and reports exactly which stretch of its log the pause covers.  The replica that is backed up
 keeps the first snapshot at or after a fresh read index.  The backup command then checks that each snapshot lies within

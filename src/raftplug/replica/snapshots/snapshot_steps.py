@@ -1,6 +1,6 @@
 """Serializes a snapshot in short steps, so that a large state does not stall writes.
 
-The state machine returns its captured state as an iterator of bytes, and each *step* consumes part of it.  Steps
+The state machine returns its captured state as an iterator of bytes, and each step consumes part of it.  Steps
 compete with entries for the interpreter.  An idle group runs them back to back.  A busy group pauses between steps, but
 the snapshot must also finish before the log has grown much.  So each applied entry adds to a *debt* of snapshot bytes,
 which cuts the pause short and lengthens the next step.  Small but slow entries lengthen it by the time that they took.
@@ -103,7 +103,7 @@ class SnapshotSteps:
         """Serialize a little more of the snapshot `making`.
 
         A step is normally short.  But the snapshot must keep up with the log, so the entries applied since the last
-        step add a *debt* of bytes and of time, which makes this step longer.
+        step add a debt of bytes and of time, which makes this step longer.
 
         Args:
             making: the snapshot in progress.

@@ -1,8 +1,8 @@
-"""Stores each snapshot as a series of *pieces* (chunks) under one number, its *slot*, and serves their downloads.
+"""Stores each snapshot as a series of pieces under one number, its slot, and serves their downloads.
 
-A snapshot may be larger than memory, and than any frame.  So it is a sequence of *pieces*, each of at most
+A snapshot may be larger than memory, and than any frame.  So it is a sequence of pieces, each of at most
 `Settings.snapshot_piece_bytes`.  The pieces move a few at a time: from the state machine to disk, between disks over
-the network, and from disk to the state machine.  On disk, all pieces of one snapshot share a number, their *slot*.  See
+the network, and from disk to the state machine.  On disk, all pieces of one snapshot share a number, their slot.  See
 `storage/snapshot_format.py` and `storage/snapshot_transfer.py`.
 
 A download may take longer than the interval between two snapshots.  If each new snapshot deleted the previous one, such
@@ -67,7 +67,7 @@ class SnapshotWrites:
 
 @dataclass(slots=True)
 class Patch:
-    """A diverged member's request for a *patch*: only the rows that have changed, instead of a whole snapshot.
+    """A diverged member's request for a patch.
 
     See `patch_source`.
 
@@ -351,7 +351,7 @@ class Snapshots:
         """Handle the timers that have expired.
 
         End the delay after a full disk, and the pause between two steps of the snapshot in progress.  Delete the
-        previous snapshot, and the patches (changed rows for a diverged member), once nobody is downloading them.
+        previous snapshot, and the patches, once nobody is downloading them.
         """
         if self.patches:
             self.patches = {

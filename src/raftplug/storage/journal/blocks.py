@@ -1,6 +1,6 @@
 """Encodes journal records for the Python core.  The compiled version, `commit_record.pxi`, produces the same bytes.
 
-The journal writes each transaction as one *record*, whose body lists the row *changes*.  The record is followed by an
+The journal writes each transaction as one record, whose body lists the row *changes*.  The record is followed by an
 *identifier* in the file's next 4 KB block, so that one corrupt block cannot destroy both:
 
     record       header (magic, length, `segment.Stamp`, checksum), body, zeros up to the next block

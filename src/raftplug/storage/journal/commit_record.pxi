@@ -1,13 +1,13 @@
 """Encodes journal records for the compiled core.  The Python version, `blocks.py`, produces the same bytes.
 
-The journal writes each transaction as one *record*, whose body lists the row *changes*.  The record is followed by an
-*identifier* in the file's next 4 KB block, so that one corrupt block cannot destroy both:
+The journal writes each transaction as one record, whose body lists the row changes.  The record is followed by an
+identifier in the file's next 4 KB block, so that one corrupt block cannot destroy both:
 
     record       header (magic, length, `Stamp`, checksum), body, zeros up to the next block
     identifier   magic, the record's offset, a copy of its header, sums, checksum, parity
 
-The body is split at block boundaries.  The *sums* are the checksums of these parts, and show which block was lost.  The
-*parity* is the XOR of the parts, and can restore that block.  `segment.py` reads the format, and
+The body is split at block boundaries.  The sums are the checksums of these parts, and show which block was lost.  The
+parity is the XOR of the parts, and can restore that block.  `segment.py` reads the format, and
 docs/internals/formats.md describes every field.
 
 This file is included in `_core.pyx`, which provides the byte helpers and `whole`, which validates an integer argument.

@@ -1,7 +1,7 @@
 """The journal's in-memory index, which maps each live row to the location of its newest value.
 
 A row has the key (table, name, number).  Its *place* is one integer that encodes the value's pair of files, its side
-(which of the two files) and its offset.  Startup builds the index by applying all records in order.
+and its offset.  Startup builds the index by applying all records in order.
 
 *Large* rows hold log entries and snapshot pieces.  They are numerous or long, so the index keeps only their places.
 All other rows, such as a group's term and vote, are *small*, and the index keeps their values too.

@@ -1,13 +1,12 @@
 """The journal: a transactional store of rows that needs one write and one sync for each transaction.
 
-Each transaction is appended as a *record* with a sequence number.  Records alternate between the two files, or *sides*,
-of a *pair*: even numbers go into side 0, and odd numbers into side 1.  A single file that lost its end would look like
+Each transaction is appended as a *record* with a sequence number.  Records alternate between the two files, or sides,
+of a pair: even numbers go into side 0, and odd numbers into side 1.  A single file that lost its end would look like
 an earlier valid state.  With two files, the sequence numbers in the other file reveal the loss.  When a pair is full,
 writing continues in the next pair.  Each record names the oldest and the newest pair that are needed, so startup also
 detects missing files.
 
-An in-memory index holds the location of each row.  *Large* rows contain log entries and snapshot pieces.  All other
-rows, such as terms and votes, are *small*, and the index holds their values too.
+An in-memory index holds the location of each row.
 
 When the disk fills up, snapshots are refused first, then entries, and terms and votes last.  So a node with a full disk
 can still take part in elections.
@@ -339,7 +338,7 @@ class Journal(Transactional):
             self._append((), self._pairs.reserve_bytes)
 
     def _next_position(self) -> tuple[int, int, int, Header]:
-        """Return the next record's sequence number, side (which of the two files), offset, and that file's header."""
+        """Return the next record's sequence number, side, offset, and that file's header."""
         sequence = self._last.sequence + 1
         side = sequence & 1
         return sequence, side, self._pairs.ends[side], self._pairs.sides[side]

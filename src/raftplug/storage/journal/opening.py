@@ -1,12 +1,12 @@
 """Reads a journal at startup: finds its records, builds the index, and decides whether the result can be trusted.
 
-Each transaction is a record with a sequence number.  Records alternate between the two files, or *sides*, of a *pair*,
+Each transaction is a record with a sequence number.  Records alternate between the two sides of a pair,
 and the newest record says which pairs the journal consists of.
 
 Each write begins only after the previous write was synced.  So a crash can tear only the newest record, and a missing
 record that is followed by a later one must have been acknowledged.  That gives three cases:
 
-- The newest record is incomplete.  If only one block is missing, the record's *identifier* restores it: see `segment`.
+- The newest record is incomplete.  If only one block is missing, the record's identifier restores it: see `segment`.
   Otherwise the record counts as never acknowledged, and is dropped.
 - Older records are missing, but held only obsolete rows, log entries or snapshot pieces.  The journal is accepted,
   since other nodes can send that data again, and the records are listed in `lost`.

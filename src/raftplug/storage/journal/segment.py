@@ -2,12 +2,12 @@
 
     header | record | record | ... | newest record | identifier | zeros
 
-The header fills the first block of 4 KB.  Each *record* holds one transaction.  Files come in *pairs*, and consecutive
-records alternate between the two files, or *sides*, of a pair.  docs/internals/formats.md describes every byte.
+The header fills the first block of 4 KB.  Each record holds one transaction.  Consecutive records alternate between
+the two sides of a pair (pairs.py).  docs/internals/formats.md describes every byte.
 
 A checksum alone cannot distinguish a record torn by a crash, which may be dropped, from an acknowledged record that was
 corrupted later.  For an older record, the existence of a later record settles the question.  For the newest record, its
-*identifier* does.  The identifier lies in the next block, so one write and one sync cover both, and one corrupt block
+identifier does.  The identifier lies in the next block, so one write and one sync cover both, and one corrupt block
 leaves either the record or the identifier intact (Alagappan et al., "Protocol-Aware Recovery for Consensus-Based
 Storage", FAST 2018, §3.3).  It holds a copy of the record's header, and the XOR of the body's blocks, which can restore
 one missing block, whatever caused the loss.  The file's next record overwrites the identifier.

@@ -69,8 +69,8 @@ class Replica:
     def _use_present_rules(self) -> None:
         """Make a `Replicated` class execute entries by the current release's rules.
 
-        Entries before the first seal (logged outcome checksum) normally follow the rules of earlier releases.  The
-        kit's log has no seals, but no earlier release has executed it.
+        Entries before the first seal normally follow the rules of earlier releases.  The kit's log has no seals, but no
+        earlier release has executed it.
         """
         if self.applier.abilities.tracks:
             self.machine.effects_for(True)

@@ -1,7 +1,7 @@
 """Simulates the threads of a node, in a simulation that has only one thread and a virtual clock.
 
-A node's event loop runs in iterations called *turns*.  A turn starts two kinds of *jobs*: a commit to the disk, and a
-call into a state machine.  A real node runs each job in one of three ways (node/loop_thread.py), simulated as follows:
+A turn of a node's event loop starts two kinds of jobs: a commit to the disk, and a call into a state machine.  A real
+node runs each job in one of three ways (node/loop_thread.py), simulated as follows:
 
     the real node                               the simulation
     gives the job to another thread             runs it in a later event, and wakes the node

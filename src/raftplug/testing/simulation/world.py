@@ -77,7 +77,7 @@ class World(Run):
         return max(self.leaders(), key=lambda each: each.term, default=None)
 
     def rests(self) -> bool:
-        """Return whether there is a leader, and all members of its group are resting (sending fewer heartbeats)."""
+        """Return whether there is a leader, and all members of its group are resting."""
         leader = self.leading()
         ids = leader.driver().raft.configuration.members() if leader is not None else []
         nodes = [self.processes[id].node for id in ids]

@@ -10,7 +10,7 @@ The server keeps counting a subscription whose connection the network has droppe
 each new subscription uses the next channel, and peers watch the newest one.  A set of channels is stored as a bitmask.
 
 Redis Cluster counts subscribers per server, so all nodes use the server that holds the directory.  The work runs in a
-background thread, so that a killed connection is replaced even while the *owner*, the thread that runs the transport,
+background thread, so that a killed connection is replaced even while the owner, the thread that runs the transport,
 is busy.
 
 All of this is optional, since election timers still run.  So errors are only logged, and if the server is near its

@@ -4,7 +4,7 @@ Sending never blocks, and memory use is bounded: a frame that would exceed a lim
 resends it.
 
 Nothing waits for the server's reply to a frame's XADD, and waking up for each reply would cost a system call.  So
-`pack` only schedules the transport's housekeeping (its periodic work), which reads those replies in batches.
+`pack` only schedules the transport's housekeeping, which reads those replies in batches.
 
 With Redis Cluster, a server may redirect a frame to the server that holds the key.  The frame is then queued again, and
 later frames for the same inbox wait for it, so that they arrive in order.

@@ -6,8 +6,8 @@ With blocks, they cost one step per block, plus the keys of the two blocks at th
 A snapshot shares the blocks with the running store, which copies a block before it first changes it (copy on write).
 Replicas may divide their keys differently, so no result may depend on the boundaries.
 
-A *record* is one version of a key; see records.py.  Records sort by their revisions, so they can be compared with
-`stamp(revision)`, and bisected.  The record of a deletion (a tombstone) is shorter than `HEAD`.
+Records (records.py) sort by their revisions, so they can be compared with `stamp(revision)`, and bisected.  The record
+of a deletion (a tombstone) is shorter than `HEAD`.
 """
 
 from __future__ import annotations

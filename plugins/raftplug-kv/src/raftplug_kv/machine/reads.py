@@ -1,7 +1,7 @@
 """Reads a `Store` as etcd's API does: ranges of keys, the compares of a transaction, and the events of a watch.
 
-The store yields *items*: a key and its *record*, one `bytes` with the revisions, the version, the lease and the value
-(records.py).  A response represents each item as a *row*, a list of these fields.
+The store yields *items*: a key and its record (records.py).  A response represents each item as a *row*, a list of
+these fields.
 
 A request can select the whole store, but must not stall a replica or exhaust its memory.  So a response that cannot be
 split raises `ResponseTooLarge` as soon as it exceeds its size limit (`room`), while `page` and `events` stop early and

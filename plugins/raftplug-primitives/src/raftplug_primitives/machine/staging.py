@@ -98,8 +98,7 @@ class Staging:
             start: the number of items that the client has sent in earlier parts.
             room: the bytes of memory to reserve for the whole write.
             fields: a `put` or `store` transition with this part's items.
-            time_us: the logged time (the group's replicated clock).  The write expires after `IDLE_S` seconds without
-                a further part.
+            time_us: the logged time.  The write expires after `IDLE_S` seconds without a further part.
 
         Returns:
             Whether the part was added.  It is not if it is empty or does not continue the stored parts, or if there is
@@ -128,7 +127,7 @@ class Staging:
     def due(self) -> int | None:
         """Return when the next uncommitted write expires, or None if there is no such write.
 
-        The result is in microseconds of logged time (the group's replicated clock).
+        The result is in microseconds of logged time.
         """
         return next(iter(self.writes.values())).ends_at if self.writes else None
 

@@ -1,4 +1,4 @@
-"""`Acquisitions`: selects the ticket (one acquisition) that a call on a lock object refers to.
+"""`Acquisitions`: selects the ticket that a call on a lock object refers to.
 
 An acquisition belongs to the thread or task that called `acquire`, and to the tasks that it creates afterwards.  Other
 callers get a token only from an object that has been used for one acquisition.  A reused object refuses them, because a
@@ -27,7 +27,7 @@ MAX_ABANDONED: Final = 1_000
 
 
 class Acquisitions:
-    """Tracks the tickets (acquisitions) of one lock object, and selects the ticket that a thread or task acts on."""
+    """Tracks the tickets of one lock object, and selects the ticket that a thread or task acts on."""
 
     _kind = "lock"
     _limit = 1

@@ -1,9 +1,9 @@
 """`Front`: a node's link between its beanstalkd connections and the replicated queue.
 
-In beanstalkd, a reservation lasts only as long as its connection, and an empty *tube* (a named queue) exists only while
-a connection uses it.  The state machine knows nothing of connections.  It has *leases* instead, which expire unless
+In beanstalkd, a reservation lasts only as long as its connection, and an empty tube exists only while
+a connection uses it.  The state machine knows nothing of connections.  It has leases instead, which expire unless
 they are renewed.  So the node holds one lease for all its connections.  It reserves their jobs under that lease, and
-*pins* their tubes to the lease so that the tubes exist even while they are empty.  If the node dies, the lease expires,
+pins their tubes to the lease so that the tubes exist even while they are empty.  If the node dies, the lease expires,
 and the jobs return to their tubes.
 """
 

@@ -27,7 +27,7 @@ _FULL: Final = b"OUT_OF_MEMORY"
 _ERRORS: Final = {QuotaExceeded: _FULL, Overloaded: _FULL, Draining: b"DRAINING", TooLarge: b"JOB_TOO_BIG"}
 _MARGIN_S: Final = 1.0  # A `reserve` gets DEADLINE_SOON this long before one of the connection's reservations ends.
 _MAX_HELD: Final = 100_000
-_MAX_TICKETS: Final = 20  # One `reserve` command gives up after this many unusable tickets (request numbers) in a row.
+_MAX_TICKETS: Final = 20  # One `reserve` command gives up after this many unusable tickets in a row.
 
 
 class _Held(NamedTuple):
@@ -167,7 +167,7 @@ class Session:
         return self._ask({"op": "reserve_job", "id": id}, 0)
 
     def _ask(self, request: Request, until: float, tries: int = 0) -> bytes | None:
-        """Propose a request that reserves a job, under a new ticket (the number that identifies the request).
+        """Propose a request that reserves a job, under a new ticket.
 
         Return None if it was sent, in which case the callback `_asked` replies to the client.  Return an error reply if
         the connection holds too many jobs, or the request was retried too often.

@@ -3,7 +3,7 @@
 queue.py     `WorkQueue`: what each transition does
 requests.py  the transitions and queries, with their fields and limits
 state.py     the part of the state that queries read
-store.py     jobs and tubes (named queues), with their indexes
+store.py     jobs and tubes, with their indexes
 holders.py   workers' leases, and the reservations, waiters and tubes that belong to them
 routes.py    bindings from exchanges to tubes
 expiries.py  tubes that are deleted when nobody uses them

@@ -1,4 +1,4 @@
-"""Timers that delete a tube (named queue) once it has been unused for some time, like AMQP's `x-expires` argument.
+"""Timers that delete a tube once it has been unused for some time, like AMQP's `x-expires` argument.
 
 If a timer fires while its tube is in use, the timer is stopped, and restarted only when that use ends.  So an idle
 consumer causes no log entries.

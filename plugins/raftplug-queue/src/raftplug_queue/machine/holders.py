@@ -56,7 +56,7 @@ class Holder:
 
 
 class Holders:
-    """All client leases, and what they hold: reserved jobs, waiting requests, and claims on tubes (named queues).
+    """All client leases, and what they hold: reserved jobs, waiting requests, and claims on tubes.
 
     Args:
         on_leave: called with the name of a tube that has lost a waiter, a consumer or a pin.
@@ -170,7 +170,7 @@ class Holders:
             self._links += 1
 
     def unpin(self, holder: Holder, tube: str) -> None:
-        """Remove the claim (pin) with which the lease of `holder` keeps a tube in existence, if it has one."""
+        """Remove the pin with which the lease of `holder` keeps a tube in existence, if it has one."""
         if tube in holder.pins:
             holder.pins.remove(tube)
             self.pins[tube] -= 1

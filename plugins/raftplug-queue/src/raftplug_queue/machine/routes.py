@@ -1,4 +1,4 @@
-"""Routes a published message to tubes (named queues), as AMQP does.
+"""Routes a published message to tubes, as AMQP does.
 
 A message is sent to an *exchange* with a routing key.  A *binding* connects an exchange to a tube, and has a kind:
 "direct" takes the messages whose key equals its pattern, "topic" those whose key matches it, and "fanout" all of them.
@@ -59,8 +59,6 @@ def _slot(exchange: str, kind: str, pattern: str) -> tuple[str, str | None]:
 
 class Routes:
     """All bindings, and the lifetimes of the tubes that are not durable.
-
-    A *pin* is a client's claim on a tube, which ends with the client's lease.
 
     Attributes:
         of_tube: the bindings of each tube that has any.

@@ -18,8 +18,8 @@ class QueueState:
     """The containers and counters of the queue.  Only its subclass `WorkQueue` changes them.
 
     Attributes:
-        store: the jobs, and the *tubes*, which are named queues.
-        holders: the workers' leases, and what each holds.  A lease *pins* a tube to keep it while it is empty.
+        store: the jobs, and the tubes.
+        holders: the workers' leases, and what each holds.
         routes: the bindings from exchanges to tubes.
         expiries: the timers of the tubes that are deleted when nobody uses them.
         receipts: the outcomes of each publisher's last batch, for deduplicating retries.

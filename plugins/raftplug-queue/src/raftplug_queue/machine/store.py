@@ -1,4 +1,4 @@
-"""Stores the queue's jobs compactly, and indexes them by tube (named queue), state and time.
+"""Stores the queue's jobs compactly, and indexes them by tube, state and time.
 
 A stored job is an immutable tuple of bytes and strings: it is small, the garbage collector ignores it, and a snapshot
 can share it.  To change a job, `get` a working copy, `unlink` it from the indexes, set its fields, and `link` it again.

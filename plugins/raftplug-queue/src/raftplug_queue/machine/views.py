@@ -1,4 +1,4 @@
-"""The work queue's read-only query handlers and gauges.  A *tube* is a named queue of jobs, as in beanstalkd.
+"""The work queue's read-only query handlers and gauges.
 
 `WorkQueue.query` calls the function named after the query's operation, with the fields that requests.py lists.  A
 function that returns `Wait` is called again when a transition touches one of the topics that the `Wait` names.

@@ -1,7 +1,4 @@
-"""The part of the SQL client that turns statements into requests, and runs them in or outside a transaction.
-
-A *call* is the list of statements in one log entry.
-"""
+"""The part of the SQL client that turns statements into requests, and runs them in or outside a transaction."""
 
 from __future__ import annotations
 

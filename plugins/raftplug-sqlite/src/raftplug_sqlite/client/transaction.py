@@ -225,9 +225,9 @@ class _Guarded(Protocol):
 def guarded(method: F) -> F:
     """Decorate a method so that it cleans up after an asynchronous exception, such as KeyboardInterrupt.
 
-    Such an exception can arrive at any point.  The wrapper then releases the tickets (places in the write queue) that
-    the method has requested, and rolls back a transaction that it has started to change.  Every public method that may
-    take a ticket or write needs this decorator.
+    Such an exception can arrive at any point.  The wrapper then releases the tickets that the method has requested, and
+    rolls back a transaction that it has started to change.  Every public method that may take a ticket or write needs
+    this decorator.
     """
 
     @wraps(method)

@@ -1,7 +1,7 @@
 """Takes the ticket for a DB-API transaction that starts by reading.
 
-Such a transaction prefers the turn to write, since it may write later.  But it can also do with a *view* (a read-only
-snapshot), so it never waits long for other transactions or for the Raft log.
+Such a transaction prefers the turn to write, since it may write later.  But it can also do with a view, so it never
+waits long for other transactions or for the Raft log.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A DB-API connection's transactions.  Each holds the *turn* (the exclusive right to write) or a *view* (a snapshot).
+"""A DB-API connection's transactions.  Each holds the turn or a view.
 
 A transaction that has only read either sees one consistent snapshot, or fails.  It begins in one of two ways.  It can
 take the turn, which it gives up after `PATIENCE` seconds if another transaction is waiting.  Or it can take a view,
@@ -52,8 +52,7 @@ class Session:
         requests: the part that holds the connection's timeout.
         statements: the part that holds its last_insert_rowid(), and answers pragmas locally.
         snapshot: whether a transaction begins with a read view instead of the turn to write.
-        is_open: whether a transaction is open.  It takes a ticket (its id, and its place in the write queue) only with
-            its first statement.
+        is_open: whether a transaction is open.  It takes a ticket only with its first statement.
         is_claimed: whether the program has begun the transaction, and so will end it: see control.py.
         savepoint_names: if a SAVEPOINT has begun the transaction, the names of all its savepoints.  Otherwise empty.
         must_wait: whether the transaction has written, or holds the turn to write until its end for another reason.

@@ -9,7 +9,7 @@ Thompson's construction.  `ab*`, for example, becomes:
     2  CHARACTER b
     3  FORK (-1, 1)    go back to 2, or else to the end
 
-Compilation is charged to the statement's budget of *steps*.  A statement that exceeds its budget fails on every
+Compilation is charged to the statement's budget of steps.  A statement that exceeds its budget fails on every
 replica, so the charges and limits in this module determine logged outcomes, and must not change.
 """
 

@@ -1,6 +1,6 @@
 """Runs one simulated deployment from its seed, and turns the first violated check into a report.
 
-An *edition* is one revision of the application's code.  Most scenarios have three phases:
+Most scenarios have three phases:
 
 1. All nodes start with one edition.
 2. Under load, faults restart nodes with other editions, crash them, and cut the network.

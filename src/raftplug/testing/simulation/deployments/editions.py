@@ -1,4 +1,4 @@
-"""The state machines that the simulated deployments run, each in several *editions* (revisions of its code).
+"""The state machines that the simulated deployments run, each in several editions.
 
 All have the same state, a list of rows.  Each write appends a row with its unique token, its outcome, and a hash over
 all rows so far (the *chain*), so that history.py can check answers against the rows.  An edition's *behavior* is a

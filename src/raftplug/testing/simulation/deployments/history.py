@@ -1,7 +1,7 @@
 """The safety check of a deployment: all answers that callers got must fit one linearizable history.
 
 The state machine under test makes that easy to check.  Each write has a unique *token*, and appends a row with the
-token, its outcome, and a hash over all rows so far (the *chain*).  The *head* is the number of rows and the last hash.
+token, its outcome, and a hash over all rows so far (the chain).  The *head* is the number of rows and the last hash.
 So an answer that shows a head identifies the entire history before it, and a read of all rows can be compared with
 every earlier answer.
 """

@@ -1,6 +1,6 @@
 """The callers and the oracle of the scenario "migrations".
 
-Each call and timer must run the old code before `migrate`, and the new code after it.  An object's *journal* lists its
+Each call and timer must run the old code before `migrate`, and the new code after it.  An object's journal lists its
 deposits, timers and migration steps, each with the version of the code that ran it.  The oracle takes only their order
 from the journal, and computes in plain Python the *statement* that the object must have shown after each row.  Every
 answer is such a statement, and begins with the journal's row count.  No two deposits have the same amount.

@@ -3,8 +3,8 @@
 Each answer goes to `History`, which checks that none is ever contradicted.  Calls whose outcome is unknown, such as
 those that time out, are only counted: they may or may not have taken effect.
 
-The checked state is that of the single instance, or of the keyed object "book".  A write has a unique *token*, and
-appends a row to that state.  A read returns the state's *head*: the number of rows, and a hash of them.
+The checked state is that of the single instance, or of the keyed object "book".  A write has a unique token, and
+appends a row to that state.  A read returns the state's head (see history.py).
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """The liveness checks of a deployment, in the form of a simulated operator.
 
-The operator waits for the group to serve, rolls out *editions* (revisions of the application's code), and starts the
-edition that a stalled group asks for.  A wait that times out raises `Stalled`.  Along the way, `audit` and `compare`
-read the replicas' states for the safety checks in history.py and states.py.
+The operator waits for the group to serve, rolls out editions, and starts the edition that a stalled group asks for.  A
+wait that times out raises `Stalled`.  Along the way, `audit` and `compare` read the replicas' states for the safety
+checks in history.py and states.py.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """The scenario "edits": deploys generated edits of a class in each way that the manual allows.
 
-An *edition* is one revision of the class's source.  Each round edits the current edition, and begins to deploy it: on
-one node (a *canary*), on all nodes together, or while a member is down or removed.  Then it completes the rollout,
-corrects the edit, or rolls it back.  All of that is allowed, so the group must keep serving without an operator's help.
+Each round edits the current edition, and begins to deploy it: on one node (a *canary*), on all nodes together, or while
+a member is down or removed.  Then it completes the rollout, corrects the edit, or rolls it back.  All of that is
+allowed, so the group must keep serving without an operator's help.
 """
 
 from __future__ import annotations

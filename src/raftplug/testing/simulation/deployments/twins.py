@@ -3,8 +3,6 @@
 A single instance of a `Replicated` class is in memory, so each edit of its class applies immediately.  A keyed object
 is on disk, and may catch up on several edits only when it is next loaded.  A bug there would affect all replicas alike,
 so comparing replicas cannot find it.  Here each key has a *twin*: a separate group with a single instance.
-
-An *edition* is one revision of the class's source.
 """
 
 from __future__ import annotations
