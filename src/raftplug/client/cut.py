@@ -157,7 +157,6 @@ class ConsistentCut:
         self._leaders, self._sources = survey.leaders, sources
 
     def _source_of(self, group: str) -> Route | None:
-        """Return the node that the caller has chosen for the group's snapshot, if any."""
         if self._source is None:
             return None
         for route in self._nodes[group]:
@@ -289,7 +288,6 @@ class ConsistentCut:
         return rows
 
     def _send(self, phase: Phase, groups_at: Mapping[Route, list[str]], timeout: float) -> dict[Route, Future[Any]]:
-        """Send a phase to several nodes at the same time."""
         return {
             route: route.admin.ask_node(route.node, Cut(self.id, phase.value, groups, self._pause_ms), timeout)
             for route, groups in groups_at.items()
@@ -325,7 +323,6 @@ def _by_node(nodes: Mapping[str, Route]) -> dict[Route, list[str]]:
 
 
 def _refusal(group: str, text: str, remedy: str) -> RaftplugError:
-    """Return the error for a group that a node has refused to back up."""
     if text.startswith(NO_ROOM):
         return Unavailable(f"group {group}: {text}; free space there, or choose another node; {remedy}")
     return InvalidArgument(f"group {group}: {text}; {remedy}")

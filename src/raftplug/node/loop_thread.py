@@ -245,7 +245,6 @@ class LoopThread:
         return False
 
     def _start_watching(self) -> None:
-        """Start a watching thread, unless there already is one."""
         if not self._take_watch_token():
             return
         try:

@@ -170,7 +170,6 @@ class Teardown:
         self._log_unsaved_groups()
 
     def _log_unsaved_groups(self) -> None:
-        """Log one warning for each reason why groups have no final snapshot."""
         if self._shutdown is None:
             return
         unsaved = dict(self._shutdown.unsaved)  # A copy, since the loop's thread may be in a step.
@@ -211,7 +210,6 @@ class Teardown:
         runtime.callbacks.stop(0)
 
     def _report_failure(self, error: BaseException) -> None:
-        """Report the error that ended the event loop to the program, the log and the observers."""
         runtime = self._runtime
         self._on_failure(error)
         runtime.has_failed = True

@@ -237,7 +237,6 @@ class Replica:
             _logger.warning("replica %s: refused %s", self._driver.id, error)
 
     def _queue(self, target: Id, kind: int, body: bytes) -> None:
-        """Queue a message for `target` until the next `_flush`."""
         if kind not in (REQUEST, REPLY):  # In little-raft, followers do not forward requests to the leader.
             self._outgoing.setdefault(target, []).append((self._group, kind, body))
 

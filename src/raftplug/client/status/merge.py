@@ -357,7 +357,6 @@ def _silent_row(
 
 
 def _learner_row(id: Id, rows: Mapping[Id, dict[str, Any]], age_ms: float | None) -> dict[str, Any]:
-    """Build the row for a learner that did not respond."""
     row = _silent_row(id, rows, age_ms, (), {})
     remedy = (
         f"Check that it is running. If its id is mistyped or it is gone for good, run `raftplug members remove {id}`."
@@ -374,7 +373,6 @@ def _peer_states(row: Mapping[str, Any]) -> list[dict[str, Any]]:
 
 
 def _unheard_by(row: Mapping[str, Any]) -> set[Id]:
-    """Return the peers that a node does not hear from, according to its status response `row`."""
     return {peer["id"] for peer in _peer_states(row) if not peer.get("reachable")}
 
 

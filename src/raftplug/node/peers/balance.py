@@ -76,7 +76,6 @@ class Balance:
             self._ask_for_share(eligible, led_by, now)
 
     def _is_joining(self, driver: Driver) -> bool:
-        """Return whether this node is on its way to becoming a voter of the group."""
         # While a replica is joining, it does not know its role yet, and `is_witness` is None.
         is_role_unknown = driver.is_witness is None
         return self._id in driver.raft.configuration.joining or is_role_unknown

@@ -288,7 +288,6 @@ class Registry:
                 )
 
     def _publish(self) -> None:
-        """Rebuild this node's profile."""
         declared = self._declared
         services = sorted(set(declared.services()))
         machines = {group: self._machines[group] for group in self._drivers}

@@ -130,7 +130,6 @@ def _full_collections() -> int:
 
 
 def _voluntary_waits() -> int:
-    """Return how many times the calling thread has given up the CPU voluntarily."""
     if _RUSAGE_THREAD is not None:
         return resource.getrusage(_RUSAGE_THREAD).ru_nvcsw
     # Only Linux provides this count.  Elsewhere, return an ever-increasing value.  The thread then always appears to

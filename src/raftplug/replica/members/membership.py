@@ -178,7 +178,6 @@ class Membership:
                 self._list_members(caller, index)
 
     def _check_known(self, ids: Iterable[Id]) -> None:
-        """Raise InvalidArgument if any of `ids` is neither a current nor a former member."""
         now = self._raft.configuration
         unknown = {*map(str, ids)} - {*now.departed, *map(str, now.members())}
         if unknown:

@@ -149,7 +149,6 @@ class Proposals:
             self._arm_report()
 
     def _remote_callers(self) -> dict[int, RemoteCaller]:
-        """Return the waiting callers in other processes, by index."""
         return {index: caller for index, (_, _, caller) in self.pending.items() if isinstance(caller, RemoteCaller)}
 
     @cython.ccall
