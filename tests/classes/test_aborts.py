@@ -13,6 +13,7 @@ from raftplug import logged
 from raftplug.base.constants import LEADER
 from raftplug.classes.ledger.backlog import Backlog
 from raftplug.errors import TransitionFailed
+from raftplug.replica.agreement.verifier import Verifier
 from raftplug.testing import VirtualCluster
 from support.world import IDS, World
 
@@ -263,7 +264,8 @@ def rows_of(world):
 
 @pytest.mark.parametrize("leads_again", [False, True])
 @pytest.mark.parametrize("old_has_room", [False, True])
-def test_deposed_leader_follows_its_successors_decision_on_a_call(core, old_has_room, leads_again, caplog):
+def test_deposed_leader_follows_its_successors_decision_on_a_call(core, old_has_room, leads_again, caplog, monkeypatch):
+    monkeypatch.setattr(Verifier, "allows_ahead", lambda _: False)  # So the call is committed before its abort or seal.
     world = World(core, machine=Till, is_strict=True)
     old = world.elect()
     world.result(world.propose(old, ["add", "first"]))

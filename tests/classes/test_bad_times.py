@@ -4,6 +4,7 @@ An unknown zone causes an OSError only where the package tzdata is installed.  T
 """
 
 import errno
+import os
 import sys
 import zoneinfo
 from contextlib import contextmanager
@@ -110,18 +111,23 @@ def test_invalid_time_zone_or_timestamp_in_migrate_raises_migration_failed(call,
         profile.upgrade()
 
 
+@raftplug.unchecked
+def read_missing_file():
+    os.stat("/no/such/file")
+
+
 def test_io_error_in_migrate_is_not_converted_to_migration_failed(directory):
     class Migrating(Profile):
         version = Profile.version + 1
 
         def migrate(self, old_version):
             if self.value:
-                raise OSError(errno.EIO, "I/O error")
+                read_missing_file()
 
     profile = Driven(Profile, directory)
     profile.call("ann", "keep", 1)
     profile.restart(Migrating)
-    with pytest.raises(OSError, match="I/O error"):
+    with pytest.raises(FileNotFoundError):
         profile.upgrade()
 
 

@@ -13,7 +13,7 @@ from raftplug.classes import calls
 from raftplug.outcomes import was_executed
 from raftplug.testing import VirtualCluster
 from support.carts import Driven
-from support.deployment import IDS, Deployment
+from support.deployment import Deployment
 
 
 class Account(raftplug.Replicated):
@@ -244,7 +244,7 @@ def test_proxy_repeats_a_call_until_the_timers_of_an_outage_have_run(form):
         assert seen == 4_500
 
 
-def journal(is_repaired):
+def journal():
     class Journal(raftplug.Replicated):
         def __init__(self):
             self.lines = []
@@ -255,15 +255,9 @@ def journal(is_repaired):
             if sets_timer:
                 logged.call_at(logged.now(), self._ring)
 
-        if is_repaired:
-
-            def _ring(self):
-                self.lines.append("timer")
-        else:
-
-            def _ring(self):
-                self.lines.append("half a timer")
-                self._ring()
+        def _ring(self):
+            self.lines.append("half a timer")
+            self._ring()
 
         def read(self):
             return self.lines
@@ -272,24 +266,21 @@ def journal(is_repaired):
 
 
 @pytest.mark.parametrize("is_keyed", [False, True])
-def test_timer_that_exhausts_the_stack_before_a_call_runs_once_after_its_repair(is_keyed, tmp_path, caplog):
+def test_timer_that_exhausts_the_stack_before_a_call_fails_without_that_call(is_keyed, tmp_path, caplog):
     def groups(kind):
         return {"a": (lambda: raftplug.keyed(kind)) if is_keyed else kind}
 
     def addressed(*call):
         return {"key": "k", "call": [*call]} if is_keyed else [*call]
 
-    with Deployment(tmp_path, groups(journal(is_repaired=False))) as cluster:
+    with Deployment(tmp_path, groups(journal())) as cluster:
         cluster.start().client().propose(addressed("write", "first"))
         leader = cluster.nodes[cluster.nodes["n1"].status("a")["leader"]]
         # No tick comes between these two entries, so the second one runs the timer.
         leader.propose(addressed("write", "second", True))
         leader.propose(addressed("write", "third"))
 
-        # That entry is skipped.  The timer is still due, so the next tick stops the group, as it would without a call.
-        cluster.until(lambda: any(node.failure for node in cluster.nodes.values()))
-        assert "is skipped" in caplog.text
-        cluster.stop()
-        cluster.start(*IDS, groups=groups(journal(is_repaired=True)))
         cluster.client().propose(addressed("write", "last"), 30)
-        assert cluster.client().read(addressed("read")) == ["first", "second", "timer", "last"]
+        assert not any(node.failure for node in cluster.nodes.values())
+        assert "timer 1" in caplog.text and "raised RecursionError" in caplog.text
+        assert cluster.client().read(addressed("read")) == ["first", "second", "third", "last"]

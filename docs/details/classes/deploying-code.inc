@@ -34,7 +34,7 @@ commit in these cases, and a note in `raftplug status` then says why:
 
 No caller can see the effect of such a write. But its method's `print` or log line may belong to a call that never takes
 effect. A leader that is cut off with such a write reloads its state, and rebuilds its indexes. For a moment it reports
-`group_failed`, and stale reads at that node can wait for about two election timeouts.
+`group_failed`, and reads at that node wait until then, which takes up to two election timeouts and the reload.
 
 Nor can a graceful shutdown save that write's outcome. Suppose that all links are cut with a write in flight, and all
 nodes then restart with code that gives it another outcome. The group then

@@ -244,8 +244,7 @@ def test_idempotency_key_is_reusable_exactly_at_its_ttl_and_is_charged_only_once
 def test_too_large_and_memory_errors_are_not_cached_under_an_idempotency_key():
     post = Driven(Post)
     assert once(post, "k", "send", 1 << 20)[0] == "TooLarge"
-    with pytest.raises(MemoryError):
-        once(post, "k", "note", "host")
+    assert once(post, "k", "note", "host")[0] == "EntrySkipped"
     assert once(post, "k", "note") == 1
 
 

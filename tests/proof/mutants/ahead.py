@@ -119,7 +119,7 @@ MUTANTS = (
         "ahead: an isolated leader answers no stale read",
         FAILURE,
         "Failure.watch_ahead",
-        " or (self._reads.ready and raft.now >= self._undo_at)",
+        " or (self._reads.ready and is_overdue and raft.role != LEADER)",
         "",
         tests=_tests("stale_read_at_an_isolated_leader_is_answered_without_its_uncommitted_write"),
     ),

@@ -78,11 +78,12 @@ def test_replica_is_not_ready_while_it_rebuilds_a_damaged_state():
 @cases(
     ("fields", "omitted"),
     [
-        ({}, 6),
-        ({"since": 1}, 4),
-        ({"patch": [1]}, 4),
-        ({"retracted": 7}, 3),
-        ({"awaits_migration": True}, 2),
+        ({}, 7),
+        ({"since": 1}, 5),
+        ({"patch": [1]}, 5),
+        ({"retracted": 7}, 4),
+        ({"awaits_migration": True}, 3),
+        ({"allows_ahead": True}, 0),
         ({"stays": True}, 0),
         ({"compares": True}, 0),
     ],

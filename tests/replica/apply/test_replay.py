@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Iterator
+from functools import cached_property
 from importlib import import_module
 from typing import Any
 from unittest import mock
@@ -16,6 +17,7 @@ from raftplug.base.settings import Settings
 from raftplug.base.statuses import Status
 from raftplug.core import load
 from raftplug.errors import Diverged, MachineFailed, Unavailable
+from raftplug.machine.aborts import Aborts
 from raftplug.machine.adapters import Adapter
 from raftplug.machine.state_machine import StateMachine
 from raftplug.node.shutdown import Shutdown
@@ -320,6 +322,10 @@ class Tracking(Adapter):
 
     def load_snapshot(self, index: int, term: int, pieces: Iterator[bytes]) -> None:
         self.subject.value, self.subject.is_due = codec.decode(b"".join(pieces))
+
+    @cached_property
+    def aborts(self) -> Aborts:
+        return Aborts()
 
     def guard_migrations(self) -> None:
         pass

@@ -57,7 +57,7 @@ def test_a_repair_does_not_write_over_the_damaged_snapshot():
 @cases("error", [StateDamaged, KeyError])
 def test_patch_request_that_hits_damage_is_refused_and_triggers_a_file_check(error):
     context, applier = Mock(settings=Settings(), raft=Mock(now=0), damage=Damage(GROUP, int)), Mock()
-    applier.machine.patches.make.side_effect = error("a bad row")
+    applier.keyed.patches.make.side_effect = error("a bad row")
     source = PatchSource(context, applier, store_of(OLD), Mock(), Mock())
     assert source.ask("n2", since=3, wanted=5, proven=5, can_save=True) == [3]
     assert context.damage.is_suspected == context.touch.called == (error is StateDamaged)

@@ -15,12 +15,12 @@ from raftplug.base.ids import Name
 from raftplug.base.statuses import Status
 from raftplug.core import _cy as cython
 from raftplug.errors import MachineFailed, Unavailable
-from raftplug.replica.apply.headroom import Headroom
 from raftplug.runtime.threads import Executor
 
 if not cython.compiled:
     from raftplug.core import Raft
     from raftplug.replica.apply.applier import Applier
+    from raftplug.replica.apply.headroom import Headroom
     from raftplug.replica.apply.pace import Pace
     from raftplug.replica.apply.results import Results
     from raftplug.replica.apply.transition_states import TransitionStates
@@ -60,7 +60,7 @@ class MachineJob:
     entries_us: int = cython.declare(cython.longlong, visibility="public")
     wanted: Callable[[], None] | None = cython.declare(object, visibility="public")
     pace: Pace = cython.declare(Pace, visibility="readonly")
-    headroom: Headroom = cython.declare(object, visibility="readonly")
+    headroom: "Headroom" = cython.declare(object, visibility="readonly")
     stop: Callable[[BaseException], None] = cython.declare(object, visibility="readonly")
     _group: Name
     _raft: Raft
@@ -99,6 +99,8 @@ class MachineJob:
         self._results = context.results
         self._applier = applier
         self.pace = applier.pace
+        from raftplug.replica.apply.headroom import Headroom  # Clients load this file as part of the compiled core.
+
         self.headroom = Headroom(self.pace)
         self._executor = self._loop_executor = context.environment.executor
         self._own_thread = context.environment.own_thread
