@@ -40,7 +40,7 @@ def test_sorted_file_agrees_with_a_dict_and_keeps_no_removed_name(tmp_path, seed
             removed.add(name)
         else:
             if name in model:
-                assert file.swap(name, value) == model[name]
+                assert (file.replace if step % 4 else file.swap)(name, value) == model[name]
             else:
                 file.add(name, value)
             model[name] = value

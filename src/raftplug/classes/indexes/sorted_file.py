@@ -69,6 +69,7 @@ class SortedFile:
         self._blocks = [_Block(tuple(pages), *rest) for pages, *rest in blocks]
         self._cache = OrderedDict[_Block, None]()  # The least recently used block comes first.
         self._cached_bytes = 0
+        self._replaced: _Block | None = None  # The block of the last call of `replace`.
         self._file = path.open("r+b" if root else "w+b", buffering=0)
 
     def close(self) -> None:
@@ -106,16 +107,34 @@ class SortedFile:
         number = bisect_right(self._starts, name) - 1
         block = self._blocks[number]
         if block.items is None and len(block.pages) == 1 and block.count > 1 and name != self._starts[number]:
-            item = _encoded({name: value})
-            before, *after = self._read(block).split(item)
-            if len(after) == 1:  # Otherwise the same bytes also occur by chance, inside other items.
-                self._write_at(block.pages[0] * _PAGE_BYTES + len(before), after[0] + bytes(len(item)))
-                block.length -= len(item)
-                block.crc = crc32(after[0], crc32(before))
+            if self._splice(block, self._read(block), _encoded({name: value}), b""):
                 block.count -= 1
                 block.valued -= bool(value)
                 return
         self.swap(name, None)
+
+    def replace(self, name: bytes, value: bytes | None) -> bytes | None:
+        """Like `swap`.  But if the cache is full, change a block on disk, instead of evicting and encoding another."""
+        block = self._blocks[bisect_right(self._starts, name) - 1]
+        is_recent, self._replaced = block is self._replaced, block  # A build goes through the names in order.
+        is_cold = block.items is None and not is_recent and self._cached_bytes > _CACHE_BYTES - _PAGE_BYTES
+        if value and is_cold and len(block.pages) == 1:
+            data = self._read(block)
+            old = _decoded(data, block.count).get(name)
+            if old == value or (old and self._splice(block, data, _encoded({name: old}), _encoded({name: value}))):
+                return old
+        return self.swap(name, value)
+
+    def _splice(self, block: _Block, data: bytes, old: bytes, new: bytes) -> bool:
+        """Replace an encoded item in the `data` of an uncached block with one page.  Return False if that fails."""
+        before, *after = data.split(old)
+        if len(after) != 1 or len(data) - len(old) + len(new) > _PAGE_BYTES:
+            return False  # The same bytes also occur by chance, inside other items, or the block must be split.
+        rest = new + after[0]
+        self._write_at(block.pages[0] * _PAGE_BYTES + len(before), rest.ljust(len(data) - len(before), b"\0"))
+        block.length = len(before) + len(rest)
+        block.crc = crc32(rest, crc32(before))
+        return True
 
     def swap(self, name: bytes, value: bytes | None) -> bytes | None:
         """Set a name's value, and return its former value.  None stands for a name that is not in the map."""
@@ -206,8 +225,7 @@ class SortedFile:
         if block.items is not None:
             self._cache.move_to_end(block)
             return block.items
-        items: dict[bytes, bytes] = msgpack.unpackb(b"\xde" + block.count.to_bytes(2) + self._read(block))
-        block.items = items
+        items = block.items = _decoded(self._read(block), block.count)
         block.size = block.length
         self._cache[block] = None
         self._cached_bytes += block.size
@@ -261,6 +279,11 @@ class SortedFile:
         self._file.seek(offset)
         while data:  # A write may be partial, as when the disk fills up.  The next one then raises.
             data = data[self._file.write(data) :]
+
+
+def _decoded(data: bytes, count: int) -> dict[bytes, bytes]:
+    items: dict[bytes, bytes] = msgpack.unpackb(b"\xde" + count.to_bytes(2) + data)
+    return items
 
 
 def _encoded(items: Any) -> bytes:
