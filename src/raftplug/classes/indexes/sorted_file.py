@@ -106,12 +106,12 @@ class SortedFile:
         """Remove an item that the map has.  If its block is on disk, cut the item out instead of decoding the block."""
         number = bisect_right(self._starts, name) - 1
         block = self._blocks[number]
-        if block.items is None and len(block.pages) == 1 and block.count > 1 and name != self._starts[number]:
-            if self._splice(block, self._read(block), _encoded({name: value}), b""):
-                block.count -= 1
-                block.valued -= bool(value)
-                return
-        self.swap(name, None)
+        is_cut = block.items is None and len(block.pages) == 1 and block.count > 1 and name != self._starts[number]
+        if is_cut and self._splice(block, self._read(block), _encoded({name: value}), b""):
+            block.count -= 1
+            block.valued -= bool(value)
+        else:
+            self.swap(name, None)
 
     def replace(self, name: bytes, value: bytes | None) -> bytes | None:
         """Like `swap`.  But if the cache is full, change a block on disk, instead of evicting and encoding another."""
