@@ -262,6 +262,24 @@ def rows_of(world):
     return [[row[0] for row in world.machines[id].rows] for id in IDS]
 
 
+def test_follower_does_not_abort_a_call_that_the_leader_has_sealed(core):
+    world = World(core, machine=Till, is_strict=True)
+    leader = world.elect()
+    world.result(world.propose(leader, ["add", "first"]))
+    follower = next(id for id in IDS if id != leader)
+    world.run(300)
+    world.cut.add(follower)
+    Host.has_room = True
+    assert world.result(world.propose(leader, ["add", "large", "MemoryError"])) == 2
+    world.run(200)
+    Host.has_room = False
+    world.cut.clear()
+    assert rows_of(world) == [["first", "large"]] * 3
+    assert not world.driver(follower).applier.aborts.known
+    assert not [event for event in world.events if event[0] == "raftplug_group_failed"]
+    assert Host.tries == 1
+
+
 @pytest.mark.parametrize("leads_again", [False, True])
 @pytest.mark.parametrize("old_has_room", [False, True])
 def test_deposed_leader_follows_its_successors_decision_on_a_call(core, old_has_room, leads_again, caplog, monkeypatch):

@@ -133,8 +133,12 @@ def test_steady_writes_run_no_housekeeping_on_any_replica(core, monkeypatch):
     assert [value_on(world, id) for id in IDS] == [52] * 3
 
 
+@pytest.mark.parametrize("runs_ahead", [False, True])
 @pytest.mark.parametrize("delay_ms", range(4))
-def test_write_that_is_logged_before_the_seal_of_another_is_answered_without_waiting_for_a_timer(core, delay_ms):
+def test_write_that_is_logged_before_the_seal_of_another_is_answered_without_waiting_for_a_timer(
+    core, delay_ms, runs_ahead, monkeypatch
+):
+    monkeypatch.setattr("raftplug.replica.agreement.verifier.Verifier.allows_ahead", lambda _: runs_ahead)
     world = World(core, machine=Counted, is_strict=True)
     leader = world.elect()
     world.result(world.propose(leader, ["add"]))
