@@ -47,7 +47,7 @@ atexit.register(say, "exit")
 
 @raftplug.hookimpl
 def raftplug_clusters():
-    (say if "LOUD" in os.environ else print)("transports")
+    print("transports")
 
 @click.command()
 def own():
@@ -144,8 +144,9 @@ def test_plugin_output_does_not_mix_with_dumps_or_the_stdout_of_lock_run(run):
     tests = {"PYTHONPATH": str(Path(__file__).parents[1])}
     with dev("--nodes", 1, "--machine", "support.carts:Cart", env=tests) as cluster:
         for words in ("kv dump -", "sql dump - --group sqlite", "objects export - --group cart"):
-            done = run(*words.split(), "--redis", cluster.redis, LOUD="1")
-            assert done.stdout and b"transports" not in done.stdout
-            assert done.stderr.count(b"transports") == WAYS
+            done = run(*words.split(), "--redis", cluster.redis)
+            for noise in b"import\n", b"hook\n", b"exit\n":
+                assert done.stdout and noise not in done.stdout
+                assert done.stderr.count(noise) == (0 if "objects" in words else WAYS)  # That one loads no plugin.
         done = run("lock", "run", "--redis", cluster.redis, "--group", "primitives", "a", "--", "echo", "b")
         assert done.stdout == b"b\n"

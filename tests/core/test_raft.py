@@ -742,6 +742,16 @@ def test_a_vote_is_written_despite_write_up_to_and_replaces_truncated_entries_on
 # ------------------------------------------------------------------ what ends with a term, or begins with a commit
 
 
+def test_a_read_that_is_taken_early_is_not_returned_again(core: Any) -> None:
+    net = Net(core, 3, lease=450_000)
+    leader = net.elect(1)
+    net.heartbeat(1)
+    net.deliver()
+    leader.read("early", lease=True)
+    assert leader.take_reads() == [("early", leader.commit)]
+    assert not leader.ready(False).reads
+
+
 def test_leader_lease_does_not_carry_over_to_a_later_term(core: Any) -> None:
     """Another node led in between, so a leader that is reelected within its old lease must ask a quorum for reads."""
     net = Net(core, 3, lease=450_000)

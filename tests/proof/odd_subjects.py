@@ -179,6 +179,7 @@ METHODS: dict[str, dict[str, Callable[[Any], tuple[Any, ...]]]] = {
         "is_displaced": lambda c: (),
         "is_early": lambda c: (c.Message(APPEND, 1), "b"),
         "has_news": lambda c: (),
+        "take_reads": lambda c: (),
         "is_idle": lambda c: (),
         "persisted": lambda c: (),
         "propose": lambda c: (TRANSITION, b"x"),
