@@ -37,9 +37,13 @@ class NewFile:
         temporary_path: where the file is until `rename`.
     """
 
-    def __init__(self, path: str) -> None:
-        """Choose a random temporary name next to `path`.  No file is created until `open`."""
+    def __init__(self, path: str, shown: str = "") -> None:
+        """Choose a random temporary name next to `path`.  No file is created until `open`.
+
+        `shown` replaces the path in the warning that others can read the file, which is logged once for each name.
+        """
         self._path = path
+        self._shown = shown or path
         # The suffix is random, because process ids repeat in containers.
         self.temporary_path = f"{path}.{os.urandom(4).hex()}.new"
         self._file: BinaryIO | None = None
@@ -47,7 +51,7 @@ class NewFile:
     def open(self) -> BinaryIO:
         """Create and open the temporary file, readable only by its owner.  Warn if the file system prevents that."""
         self._file = open(create(self.temporary_path), "wb")  # noqa: SIM115
-        warn_if_readable(self._file.fileno(), self._path)
+        warn_if_readable(self._file.fileno(), self._shown)
         return self._file
 
     def complete(self) -> None:
@@ -75,9 +79,9 @@ class NewFile:
 
 
 @contextmanager
-def new_file(path: str) -> Iterator[BinaryIO]:
+def new_file(path: str, shown: str = "") -> Iterator[BinaryIO]:
     """Yield a file that only its owner can read.  It durably replaces `path` if the block succeeds."""
-    new = NewFile(path)
+    new = NewFile(path, shown)
     try:
         yield new.open()
         new.complete()

@@ -21,9 +21,10 @@ def read_seed(folder: str) -> int | None:
         return None
 
 
-def keep_own_seed(folder: str) -> None:
+def keep_own_seed(directory: str, subfolder: str = "") -> None:
     """Store this process's seed in a folder, unless it is random or there already.  Raises OSError."""
+    folder = os.path.join(directory, subfolder)
     if hash_seed.OWN not in (None, read_seed(folder)):
-        with new_file(os.path.join(folder, NAME)) as file:
+        with new_file(os.path.join(folder, NAME), f"the files in {directory}") as file:
             owner.give(file.fileno(), os.stat(folder))
             file.write(f"{hash_seed.OWN}\n".encode())
