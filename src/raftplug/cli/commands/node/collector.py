@@ -157,6 +157,7 @@ class Collector:
 
     def _collect_old(self, before: Heap, footprint: Footprint | None) -> None:
         began = time.monotonic()
+        gc.unfreeze()  # A plugin or a library may have frozen objects that are garbage by now.
         garbage = gc.collect()
         self._collected_at = time.monotonic()
         memory.release_free_pages()  # Otherwise the garbage would count as needed, and the limit would creep up.
