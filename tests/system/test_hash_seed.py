@@ -1,5 +1,6 @@
 """Tests that the nodes of `raftplug node` share one secret hash seed, and so loop over a set alike."""
 
+import json
 import secrets
 import signal
 import socket
@@ -105,7 +106,8 @@ def test_archive_replays_a_loop_over_a_set_after_all_disks_are_lost(url, tmp_pat
         cluster.nodes["n1"].end(signal.SIGTERM)
     monkeypatch.delenv("RAFTPLUG_ARCHIVE_DIR")
     words = ["--id", "n1", "--peers", "n1", "--data-dir", str(tmp_path / "new/n1"), "--machine", "chat_rooms:Chat"]
-    succeeded(raftplug("restore", str(backup), "--archive", str(archive), *words))
+    done = succeeded(raftplug("restore", str(backup), "--archive", str(archive), "--json", *words))
+    assert json.loads(done.stdout)["replayed"] > 0
     with NodeProcesses("chat_rooms:Chat", (), url=url, directory=tmp_path / "new", prefix="new") as cluster:
         cluster.start("n1")
         assert cluster.client.read(["all"], 60) == order

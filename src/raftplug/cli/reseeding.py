@@ -1,6 +1,6 @@
 """Starts a command again with a cluster's hash seed, which Python reads only at startup.
 
-The process keeps its id, its name, its arguments and its environment.  See `runtime/hash_seed.py` for the reason.
+The process keeps its id, name, arguments, environment and standard streams.  `runtime/hash_seed.py` has the reason.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, NoReturn
 
+from raftplug.cli import result_stream
 from raftplug.runtime.hash_seed import VARIABLE
 
 _NAME_FILE: Final = Path("/proc/self/comm")  # Linux names a process after the script that it was started from.
@@ -48,7 +49,8 @@ class Reseeding:
         environment = {**self._environment, VARIABLE: str(seed)}
         with suppress(OSError):
             environment[_NAME_VARIABLE] = _NAME_FILE.read_text().removesuffix("\n")
-        os.execve(sys.executable, sys.orig_argv, environment)
+        with result_stream.lent(with_sys_stdout=False):  # The new process must find the real standard output.
+            os.execve(sys.executable, sys.orig_argv, environment)
 
     def restart_if_possible(self, seed: int | None) -> None:
         if seed is not None and self.is_wanted and self.obstacle is None:
