@@ -28,18 +28,22 @@ from support.recorded_data import (
     LARGE,
     NEW,
     ROW,
+    TENANTS,
     TIMEOUT_S,
     append_once,
     deposit_once,
     leases_of,
     machines_of,
     numbers_of,
+    tenants_of,
     write,
 )
 from support.recorded_ledger import Ledger
+from support.recorded_tenant import Tenant
 
 ACCOUNTS = raftplug.keyed(Account)
 LEDGERS = raftplug.keyed(Ledger)
+KEYED_TENANTS = raftplug.keyed(Tenant)
 
 
 def check_kv(client, parts):
@@ -130,6 +134,28 @@ def check_requeued(client, parts):
             assert (jobs.peek("ready").id, jobs.stats().ready) == (first.id, 1)
 
 
+def check_tenants(client, parts):
+    tenants = raftplug.objects(Tenant, client, TIMEOUT_S)
+    keys = [key for part in parts for key in tenants_of(part)]
+    assert tenants.call_many(*(raftplug.Call(key, Tenant.closed) for key in keys)) == [1] * len(keys)
+    for key in keys[:: TENANTS - 1]:
+        assert (tenants.names(key), tenants.owner(f"grün {key}")) == ([f"grün {key}"], key)
+        assert tenants.owner(f"former grün {key}") is None
+    assert [tenants[tenants.owner(f"import {n}")].closed() for n in parts] == parts
+    with closing(raftplug.outbox(tenants)) as outbox:
+        failed = [(each.key, each.method, "RecursionError" in each.error) for each in outbox.failed_timers()]
+        assert failed == [(f"{n}.0", "_exhaust_the_stack", True) for n in parts]
+        assert outbox.backlog().messages == 3 * len(parts)
+        assert outbox.receive_lanes(timeout=0) == []
+        for part in parts if NEW in parts else ():  # This changes the outbox, so do it last.
+            second = outbox.backlog().oldest
+            outbox.ack(second)
+            (lane,) = outbox.receive_lanes(timeout=TIMEOUT_S)
+            bodies = [each.body - 10 * part for each in (second, *lane)]
+            assert (bodies, [each.attempt for each in lane]) == ([1, 2, 3], [2, 1])
+            outbox.ack_batch(lane)
+
+
 CHECKS = {
     "kv": check_kv,
     "primitives": check_primitives,
@@ -139,6 +165,7 @@ CHECKS = {
     "accounts": check_accounts,
     "ledgers": check_ledgers,
     "requeued": check_requeued,
+    "tenants": check_tenants,
 }
 
 
@@ -193,7 +220,7 @@ def test_restored_backup_has_its_contents_and_accepts_writes(release, tmp_path):
 @pytest.mark.parametrize("release", cases(each for each in RELEASES if numbers_of(each) >= (0, 8)))
 def test_log_archive_brings_a_backup_up_to_date(release, tmp_path):
     machines = {"account": f"{__name__}:Account", "accounts": f"{__name__}:ACCOUNTS"}
-    machines |= {"ledgers": f"{__name__}:LEDGERS", "requeued": "queue"}
+    machines |= {"ledgers": f"{__name__}:LEDGERS", "requeued": "queue", "tenants": f"{__name__}:KEYED_TENANTS"}
     groups = [f"--group={group}={machines.get(group, group)}" for group in machines_of(release)]
     restore(unpack(release, tmp_path), "--archive", tmp_path / "archive", *groups)
     check_and_extend(release, tmp_path, ["new"], [IN_SNAPSHOT, IN_LOG])

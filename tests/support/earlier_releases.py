@@ -153,7 +153,7 @@ def _write(release):
         catch_up(nodes, clients)
         shutil.copytree("stopped", "killed")
     if numbers_of(release) >= (0, 4):  # Earlier releases have no seals, and the other state machines need none.
-        sealed = {"sqlite", "account", "accounts", "ledgers"} & clients.keys()
+        sealed = {"sqlite", "account", "accounts", "ledgers", "tenants"} & clients.keys()
         for log, group in product([*Path("killed").iterdir(), *archive.values()], sealed):
             if not is_sealed(log, group):
                 sys.exit(f"the last entry of group {group} in {log} happens to have no seal: run the recorder again")

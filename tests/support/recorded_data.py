@@ -4,21 +4,26 @@ These functions run with each recorded release, and again in the tests.  So each
 its group had, and must keep writing the same data.  To record a new kind of data, add a group to `GROUPS`.
 """
 
+import json
 from contextlib import closing, contextmanager, suppress
 from decimal import Decimal
 
 import pytest
 import raftplug_sqlite
+from click.testing import CliRunner
 from raftplug_kv import KV, DistributedDict
 from raftplug_primitives import Counter, Map, Queue
 from raftplug_queue import Jobs
 
 import raftplug
+from raftplug.cli import main
+from support.waiting import wait_until
 
 IN_SNAPSHOT, IN_LOG, NEW = 1, 2, 3  # The numbers of the parts.  The tests write the last one.
 TIMEOUT_S = 60
 DAY_S = 86400
 LARGE = 1001  # From release 0.3.0 on, a write of this many items is staged, which needs a newer snapshot format.
+TENANTS = 100  # The most that one transaction can call.
 ROW = (-(2**63), 1.5, "grün", b"\xff", None)
 SCHEMA = """
     CREATE TABLE IF NOT EXISTS notes(part INTEGER PRIMARY KEY, a, b, c, d, e);
@@ -123,6 +128,40 @@ def leases_of(part):
     return range(10 * part, 10 * part + 5)
 
 
+def tenants_of(part):
+    return [f"{part}.{number}" for number in range(TENANTS)]
+
+
+def write_tenants(client, part):
+    """Let the timers of many named objects fall due at once, have the group abort a timer, and leave a batch leased."""
+    tenant = _tenant_class()
+    tenants = raftplug.objects(tenant, client, TIMEOUT_S)
+    keys = tenants_of(part)
+    tenants.atomically(*(raftplug.Call(key, tenant.open, f"grün {key}") for key in keys))
+    reads = [raftplug.Call(key, tenant.closed) for key in keys]
+    wait_until(lambda: all(tenants.call_many(*reads)), "the timers", timeout=TIMEOUT_S)
+    with closing(raftplug.outbox(tenants, lease=DAY_S)) as outbox:
+        failed = outbox.failed_timers()
+        tenants[keys[0]].set_endless_timer()
+        wait_until(lambda: outbox.failed_timers() != failed, "the failed timer", timeout=TIMEOUT_S)
+        tenants[keys[1]].bill(*range(10 * part, 10 * part + 4))
+        ((first, _, third, _),) = outbox.receive_lanes(timeout=TIMEOUT_S)
+        outbox.defer(third, 0)  # This takes effect once the second message is acknowledged.
+        outbox.ack(first)
+
+
+def import_tenant(url, part):
+    line = json.dumps({"key": f"imported {part}", "state": {"closings": part}, "names": [f"import {part}"]})
+    done = CliRunner().invoke(main, ["objects", "import", "-", "--group", "tenants", "--url", url], line)
+    assert done.exit_code == 0, done.output
+
+
+def _tenant_class():
+    from support.recorded_tenant import Tenant
+
+    return Tenant
+
+
 def _ledger_class():
     from support.recorded_ledger import Ledger  # Releases before 0.10.0 cannot import it.
 
@@ -144,6 +183,7 @@ GROUPS = {  # The first release that had the group's state machine, the function
     "accounts": ("0.4.0", write_accounts, lambda: raftplug.keyed(_account_class())),
     "ledgers": ("0.10.0", write_ledgers, lambda: raftplug.keyed(_ledger_class())),
     "requeued": ("0.10.0", write_requeued, lambda: "queue"),
+    "tenants": ("0.11.0", write_tenants, lambda: raftplug.keyed(_tenant_class())),
 }
 
 
@@ -175,6 +215,8 @@ def write(url, clients, part):
     append_once(url, part)
     if "ledgers" in clients:  # This group and `remove_session` both date from release 0.10.0.
         append_in_removed_session(url, part)
+    if "tenants" in clients:
+        import_tenant(url, part)
     for group, client in clients.items():
         _, write_part, _ = GROUPS[group]
         write_part(client, part)
