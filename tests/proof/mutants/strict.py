@@ -64,9 +64,9 @@ MUTANTS = (
     ),
     Mutant(
         "skip: the leader keeps half of the call",
-        FAILURE,
-        "Failure._resume",
-        "self._execution.rewind(checkpoint)",
+        "replica/apply/applier.py",
+        "Applier.load",
+        "self._snapshots.restore(reader)",
         "pass",
         tests=(_CALLS + "calls_in_the_same_batch_as_an_exhausting_call_take_effect_once",),
     ),
