@@ -1,4 +1,4 @@
-"""The class and the client workload that system/rolling_upgrade.py runs under either release."""
+"""The classes and the client workload that system/rolling_upgrade.py runs under either release."""
 
 import json
 import sys
@@ -7,14 +7,17 @@ import traceback
 from collections import namedtuple
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from datetime import UTC, datetime
 
 import raftplug_sqlite
 from raftplug_primitives import Lock, Map
 from raftplug_queue import Jobs
 
 import raftplug
+from raftplug import logged
 
 TIMEOUT_S = 120
+MONTH_S = 20
 # `write` writes one number, and `read` returns all numbers that a client has written.
 Group = namedtuple("Group", "machine write read")
 
@@ -31,7 +34,37 @@ class Journal(raftplug.Replicated):
         return [number for author, number in self.lines if author == name]
 
 
-JOURNALS = raftplug.keyed(Journal)
+class Account(Journal):
+    """Closes each month with a timer that falls due for all accounts at once, and sends an invoice."""
+
+    def __init__(self):
+        super().__init__()
+        self.closed_at = {}  # The time at which each month's timer has run.
+        self.timer = None
+
+    @raftplug.replicated
+    def open(self):
+        self._begin(month_at(logged.time()))
+
+    def _begin(self, month):
+        self.timer = logged.call_at(datetime.fromtimestamp((month + 1) * MONTH_S, UTC), self._close, month)
+
+    def _close(self, month):
+        self.closed_at[month] = logged.time()
+        logged.emit(month)
+        self._begin(month + 1)
+
+    @raftplug.replicated
+    def cancel(self):
+        logged.cancel(self.timer)
+        return self.closed_at
+
+
+def month_at(time):
+    return int(time // MONTH_S)
+
+
+ACCOUNTS = raftplug.keyed(Account)
 
 
 def write_kv(client, name, number):
@@ -81,13 +114,13 @@ def read_journal(client, name):
     return raftplug.proxy(Journal, client, TIMEOUT_S).numbers_of(name)
 
 
-def write_journals(client, name, number):
-    raftplug.objects(Journal, client, TIMEOUT_S)[str(number % 10)].add(name, number)
+def write_accounts(client, name, number):
+    raftplug.objects(Account, client, TIMEOUT_S)[str(number % 10)].add(name, number)
 
 
-def read_journals(client, name):
-    journals = raftplug.objects(Journal, client, TIMEOUT_S)
-    return sorted(number for key in range(10) for number in journals[str(key)].numbers_of(name))
+def read_accounts(client, name):
+    accounts = raftplug.objects(Account, client, TIMEOUT_S)
+    return sorted(number for key in range(10) for number in accounts[str(key)].numbers_of(name))
 
 
 GROUPS = {
@@ -96,7 +129,7 @@ GROUPS = {
     "sqlite": Group("sqlite", write_sqlite, read_sqlite),
     "queue": Group("queue", write_queue, read_queue),
     "journal": Group(f"{__name__}:Journal", write_journal, read_journal),
-    "journals": Group(f"{__name__}:JOURNALS", write_journals, read_journals),
+    "accounts": Group(f"{__name__}:ACCOUNTS", write_accounts, read_accounts),
 }
 
 

@@ -3,12 +3,12 @@
     python tests/system/rolling_upgrade.py [--old-python PATH] [--only RUN ...]
 
 The runs `SIGTERM` and `SIGKILL` stop one node at a time with that signal.  Each of the first two nodes leads with the
-new release, and is rolled back once.  The run `crash` kills all nodes at once, while the classes' logs end under a
-grant, and starts them with the new release.
+new release, and is rolled back once.  The run `crash` kills all nodes at once, and starts them with the new release.
+Each stop comes during a month's end, while the timers of many keyed objects are due.
 
-The script exits with 0 if no call failed, no write was lost or doubled, no replica diverged, and every group reached
-the new protocol, but only with the last node.  Otherwise it keeps the logs.  Without --old-python the old release is
-installed from the git history into a temporary directory, with the Python core.
+The script exits with 0 if no call failed, no write or invoice was lost or doubled, no replica diverged, and every
+group reached the new protocol, but only with the last node.  Otherwise it keeps the logs.  Without --old-python the old
+release is installed from the git history into a temporary directory, with the Python core.
 """
 
 import argparse
@@ -20,9 +20,12 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections import Counter
+from contextlib import closing
 from functools import partial
 from pathlib import Path
 
+import raftplug
 from raftplug import Client
 from raftplug.base.version import VERSION
 from raftplug.testing import NodeProcesses
@@ -30,12 +33,12 @@ from raftplug.testing import NodeProcesses
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from support.earlier_releases import IDS, install_old
-from support.processes import invoke, succeeded
-from support.upgrade_load import GROUPS, TIMEOUT_S
+from support.upgrade_load import GROUPS, MONTH_S, TIMEOUT_S, Account, month_at
 from support.waiting import wait_until
 
 TESTS = Path(__file__).resolve().parents[1]
-OLD_COMMIT, NEW_PROTOCOL = "3758793", 9
+OLD_COMMIT, NEW_PROTOCOL = "e10f158", 10
+KEYS = [str(number) for number in range(3_000)]
 RUNS = ("SIGTERM", "SIGKILL", "crash")
 WORK = "import sys; from support.upgrade_load import work; work(*sys.argv[1:])"
 
@@ -49,6 +52,7 @@ class Upgrade(NodeProcesses):
     def __init__(self, directory, releases):
         super().__init__("kv", (), directory=directory)
         self.releases, self.clients = releases, {}
+        self.stops = []  # The times at which nodes were stopped.
 
     def spawn(self, name, release, *arguments):
         python, own = self.releases[release]
@@ -91,6 +95,7 @@ class Upgrade(NodeProcesses):
     def begin(self):
         self.run("old", *IDS)
         self.clients = {group: self.enter_context(Client(self.url, group)) for group in GROUPS}
+        self.on_each_account(Account.open)
         for release in self.releases:
             self.spawn(release, release, "-c", WORK, self.url, release)
         self.advance()
@@ -101,6 +106,7 @@ class Upgrade(NodeProcesses):
         print(f"    {id} restarts with the {release} release", flush=True)
         self.lead(id)
         assert NEW_PROTOCOL not in self.protocols()
+        self.await_months_end()
         assert self.nodes.pop(id).end(how) == (0 if how == signal.SIGTERM else -how), self.log(id)
         self.run(release, id)
         self.advance()
@@ -116,24 +122,37 @@ class Upgrade(NodeProcesses):
                 self.reinstall(id, release, how)
         self.reinstall(IDS[-1], "new", how)
 
-    def unsealed_calls(self, group):
-        with tempfile.TemporaryDirectory() as copy:  # The node has locked its directory.
-            shutil.copytree(self.directory / IDS[0], copy, dirs_exist_ok=True)
-            shown = succeeded(invoke("log", copy, "--group", group, "--json"))
-        entries = json.loads(shown.stdout)["entries"]
-        sealed = max((each["value"]["up_to"] for each in entries if each["kind"] == "seal"), default=0)
-        return sum(each["kind"] == "transition" and each["index"] > sealed for each in entries)
-
-    def kill_if_under_a_grant(self):
-        """Each client has one call in flight.  So further unsealed calls were acknowledged, which needs a grant."""
-        with self.paused(*IDS):
-            if is_granted := min(map(self.unsealed_calls, ("journal", "journals"))) > len(self.releases):
-                self.kill(*IDS)
-        return is_granted
-
     def crash(self):
-        self.until(self.kill_if_under_a_grant, "acknowledged calls without a seal")
+        self.await_months_end()
+        self.kill(*IDS)
         self.run("new", *IDS)
+
+    def await_months_end(self):
+        """Return just after the timers of all accounts have fallen due.  The caller then stops a node."""
+        time.sleep(-time.time() % MONTH_S + 0.05)
+        self.stops.append(time.time())
+
+    def audit_accounts(self):
+        closings = dict(zip(KEYS, self.on_each_account(Account.cancel), strict=True))
+        for key, months in closings.items():
+            assert list(months) == list(range(min(months), max(months) + 1)), f"account {key} has closed {months}"
+        invoices = Counter()
+        with closing(raftplug.outbox(self.accounts(), lease=TIMEOUT_S)) as outbox:
+            while batch := outbox.receive_batch(1_000, timeout=0):
+                invoices.update((message.key, message.body) for message in batch)
+                outbox.ack_batch(batch)
+        assert invoices == Counter((key, month) for key, months in closings.items() for month in months)
+        due = [sum(months[month_at(stop) - 1] > stop for months in closings.values()) for stop in self.stops]
+        assert all(due), f"a node has stopped only after the month's end: {due}"
+        print(f"    {len(invoices)} invoices are stored once; timers that were due at each stop: {due}", flush=True)
+
+    def accounts(self):
+        return raftplug.objects(Account, self.clients["accounts"], TIMEOUT_S)
+
+    def on_each_account(self, method):
+        results = self.accounts().call_many(*(raftplug.Call(key, method) for key in KEYS))
+        assert [each for each in results if isinstance(each, Exception)] == []
+        return results
 
     def finish(self):
         self.until(lambda: self.protocols() == {NEW_PROTOCOL}, "the new protocol")
@@ -147,6 +166,7 @@ class Upgrade(NodeProcesses):
                 found = GROUPS[group].read(self.clients[group], release)
                 assert count and found == list(range(count)), f"{group} has {found} of {count} {release} writes"
             print(f"    each write of the {release} client is stored once: {counts}", flush=True)
+        self.audit_accounts()
         self.until(lambda: all(len(set(self.applied(each))) == 1 for each in self.clients.values()), "equal replicas")
 
 
