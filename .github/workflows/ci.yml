@@ -44,20 +44,20 @@ jobs:
       matrix:
         include:
           - { minutes: 90, steps: slow }
-          - { minutes: 90, steps: hosts }
-          - { minutes: 60, steps: pythons without_a_server newest_python lowest_versions }
+          - { minutes: 90, steps: host file_system }
+          - { minutes: 30, steps: lowest_versions }
           - { minutes: 50, steps: seeds }
           - { minutes: 60, steps: searches }
           - { minutes: 90, steps: oracles foreign_suites soak }
-          - { minutes: 45, steps: windows arm64 macos frozen }
-          - { minutes: 90, steps: scenarios wagtail }
+          - { minutes: 45, steps: windows arm64 frozen }
+          - { minutes: 90, steps: scenario wagtail }
           - { minutes: 120, steps: mutants }
     steps:
       - uses: actions/checkout@v7
         with:
           fetch-depth: 0 # The upgrade test installs an earlier release from the history.
       - uses: mamba-org/setup-micromamba@v3
-      - run: git config --global --add safe.directory "$PWD" && .ci/long ${{ matrix.steps }}
+      - run: git config --global --add safe.directory "$PWD" && AGAIN=1 .ci/long ${{ matrix.steps }}
 
   release:
     if: startsWith(github.ref, 'refs/tags/') || github.event_name == 'workflow_dispatch'

@@ -1,4 +1,4 @@
-"""Each test runs at some point: by default, in one tenth of the slow cases, or in all tenths."""
+"""Each test runs at some point: by default, in one part of the slow cases, or in all parts."""
 
 from collections import Counter
 
@@ -36,12 +36,12 @@ def selected(directory, *options):
 
 
 @pytest.mark.slow
-def test_tenth_option_partitions_slow_cases_and_always_includes_every_commit_tests(tmp_path):
+def test_part_option_partitions_slow_cases_and_always_includes_every_commit_tests(tmp_path):
     (tmp_path / "test_sample.py").write_text(TESTS)
     (tmp_path / "pytest.ini").write_text("[pytest]\nmarkers =\n slow\n slow_cases\n every_commit\n")
     assert selected(tmp_path, "-m", "not slow") == ["test_quick", "test_matrix[0]"]
-    runs = Counter(name for tenth in range(10) for name in selected(tmp_path, "-m", "slow", f"--tenth={tenth}"))
-    assert runs == {"test_whole[0]": 10, "test_whole[1]": 1} | {f"test_matrix[{n}]": 1 for n in range(1, 60)}
+    runs = Counter(name for part in selection.PARTS for name in selected(tmp_path, "-m", "slow", f"--part={part}"))
+    assert runs == {"test_whole[0]": 20, "test_whole[1]": 1} | {f"test_matrix[{n}]": 1 for n in range(1, 60)}
 
 
 def test_import_large_fails_the_test_and_names_the_extra_if_the_package_is_missing():

@@ -7,24 +7,24 @@ import pytest
 
 from raftplug import core
 
-TENTHS = range(10)
+PARTS = range(20)
 
 
 def pytest_addoption(parser):
     parser.addoption(
-        "--tenth",
+        "--part",
         type=int,
-        choices=TENTHS,
-        help="of the slow cases, run only this tenth, and one case of each test with the marker every_commit",
+        choices=PARTS,
+        help="of the slow cases, run only this twentieth, and one case of each test with the marker every_commit",
     )
 
 
 @pytest.hookimpl(tryfirst=True)  # Before -m and -k select.
 def pytest_collection_modifyitems(config, items):
     _mark_further_cases_as_slow(items)
-    tenth = config.getoption("tenth")
-    if tenth is not None:
-        left_out = _slow_cases_outside(tenth, items)
+    part = config.getoption("part")
+    if part is not None:
+        left_out = _slow_cases_outside(part, items)
         config.hook.pytest_deselected(items=list(left_out))
         items[:] = [item for item in items if item not in left_out]
 
@@ -35,11 +35,11 @@ def _mark_further_cases_as_slow(items):
         case.add_marker("slow")
 
 
-def _slow_cases_outside(tenth, items):
+def _slow_cases_outside(part, items):
     slow = [item for item in items if item.get_closest_marker("slow")]
     chosen = _main_cases(item for item in slow if item.get_closest_marker("every_commit"))
-    # The id alone decides, so a case stays in its tenth whichever other tests are collected.
-    return {item for item in slow if zlib.crc32(item.nodeid.encode()) % len(TENTHS) != tenth} - chosen
+    # The id alone decides, so a case stays in its part whichever other tests are collected.
+    return {item for item in slow if zlib.crc32(item.nodeid.encode()) % len(PARTS) != part} - chosen
 
 
 def _main_cases(items):
