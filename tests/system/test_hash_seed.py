@@ -16,6 +16,7 @@ from raftplug.transport.embedded_server import EmbeddedServer
 from raftplug.wire.cluster_key import cluster_keys
 from raftplug.wire.directory_record import sign_record
 from raftplug.wire.shared_seed import FIELD, announced_seed, masked
+from support.ports import free_ports
 from support.processes import raftplug, succeeded
 
 SOURCE = """
@@ -64,6 +65,19 @@ def test_nodes_without_a_key_share_a_seed_and_replay_a_loop_over_a_set_after_a_k
             cluster.start(id)
         assert cluster.client.read(["all"], 60) == order
         assert not any("another outcome" in cluster.log(id) for id in ("n1", "n2", "n3"))
+
+
+@pytest.mark.process
+def test_first_node_of_a_tcp_cluster_without_a_key_starts_and_passes_its_seed_on(url):
+    addresses = {id: f"127.0.0.1:{port}" for id, port in zip(("n1", "n2"), free_ports(2), strict=True)}
+    url = f"tcp://{','.join(addresses.values())}"
+    with NodeProcesses("chat_rooms:Chat", (), url=url, node_url=lambda id: f"{url}?listen={addresses[id]}") as cluster:
+        for id in addresses:
+            cluster.start(id, "--bootstrap", "--peers", "n1,n2")
+            cluster.wait_for(id)
+        assert sorted(cluster.client.propose(["join", "lobby", NAMES], 60)) == sorted(NAMES)
+        (seed,) = seeds(cluster, *addresses)
+        assert seed is not None
 
 
 @pytest.mark.process
