@@ -40,12 +40,12 @@ class MachineJob:
         context: what the parts of a replica share.
         applier: holds the state machine.
         states: reports transition states to the hooks after a job.
+        headroom: the `Headroom`, which says which entries get more stack.
         name_entry: annotates a job's error with the entry at which the job stopped.
         stop: stops this replica with an error.
 
     Attributes:
         pace: measures the jobs.
-        headroom: says which entries get more stack.
         since: when the current job began, in µs; None if no job is running.
         thread: the id of the thread that executes the current job; None until that thread has begun.
         is_overdue: whether the job's current read or entry is taking too long.  Set by the node's `Hangs`.
@@ -84,6 +84,7 @@ class MachineJob:
         context: Context,
         applier: Applier,
         states: TransitionStates,
+        headroom: Any,
         name_entry: Callable[[BaseException], None],
         stop: Callable[[BaseException], None],
     ) -> None:
@@ -99,9 +100,7 @@ class MachineJob:
         self._results = context.results
         self._applier = applier
         self.pace = applier.pace
-        from raftplug.replica.apply.headroom import Headroom  # Clients load this file as part of the compiled core.
-
-        self.headroom = Headroom(self.pace)
+        self.headroom = headroom
         self._executor = self._loop_executor = context.environment.executor
         self._own_thread = context.environment.own_thread
         self._states = states
