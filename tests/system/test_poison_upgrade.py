@@ -141,8 +141,10 @@ def test_entry_skipped_on_0_9_2_stays_skipped_after_upgrade_catch_up_and_restore
         assert future.exception(TIMEOUT_S).kind == "EntrySkipped"
         cluster.stop_all()
 
-        cluster.run("new", *PEERS, RAFTPLUG_ARCHIVE_DIR=archive)
+        # A leader discards its log after a skip.  If it could commit without n3, n3 might get only a snapshot.
+        cluster.run("new", "n1", "n3", RAFTPLUG_ARCHIVE_DIR=archive)
         assert cluster.client.propose(["keep", 1], timeout=TIMEOUT_S) == 2
+        cluster.run("new", "n2", RAFTPLUG_ARCHIVE_DIR=archive)
         cluster.check_agreement()
         assert f"entry {index} is skipped" in cluster.nodes["n3"].stderr()
         for node in cluster.nodes.values():

@@ -15,7 +15,6 @@ PAGE_ROWS = 8
 
 class Primitives(Workload):
     machine = "primitives"
-    quota = 4 << 10
     bounds: ClassVar = {
         "raftplug_primitives.machine.pages._PAGE_ROWS": PAGE_ROWS,
         "raftplug_primitives.parts._PART_ITEMS": PAGE_ROWS,
