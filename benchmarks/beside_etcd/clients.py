@@ -74,7 +74,7 @@ async def many(call: Callable[[int], Awaitable[Any]], count: int) -> list[Any]:
 
 
 async def watcher(address: str, size: int) -> Turn:
-    events = aiter(await watch(address))
+    events = aiter(await watch(connect(address)))
 
     async def last_arrival() -> float:
         for _ in range(size):

@@ -2,9 +2,9 @@
 
     python benchmarks/beside_etcd/watchers.py [--watchers N] [--processes N] [--bytes N] [--rounds N] [--json FILE]
 
-Each watcher is a client with separate connections; a raftplug client also has a thread.  Forked processes hold them:
-with as many processes as watchers, they are like the workers of a web server.  Both clusters have three synced nodes
-and run throughout.  They take turns of five changes, and the ratio is the median over the pairs of turns.
+Each watcher is an asyncio task.  Forked processes hold them, and the watchers of a process share one client.  With as
+many processes as watchers, they are like the workers of a web server.  Both clusters have three synced nodes and run
+throughout.  They take turns of five changes, and the ratio is the median over the pairs of turns.
 """
 
 from __future__ import annotations
@@ -48,8 +48,7 @@ def connect(address: str) -> Any:
     return importlib.import_module("aetcd").Client(host, int(port), options={"grpc.use_local_subchannel_pool": 1})
 
 
-async def watch(address: str) -> Any:
-    store = connect(address)
+async def watch(store: Any) -> Any:
     if not isinstance(store, AsyncKV):
         return aiter(await store.watch(KEY))
     events = store.watch(KEY)
@@ -69,7 +68,8 @@ async def follow(address: str, count: int, pipe: Connection) -> None:
                 missing = count
                 pipe.send(time.monotonic())
 
-    watches = [await watch(address) for _ in range(count)]
+    store = connect(address)
+    watches = [await watch(store) for _ in range(count)]
     pipe.send(time.monotonic())
     await asyncio.gather(*map(take, watches))
 
@@ -147,8 +147,8 @@ def compared(client: Client, ours: Callable[[], float], theirs: Callable[[], flo
 
 
 @click.command()
-@click.option("--watchers", type=click.IntRange(1), default=200, show_default=True, help="Clients of each system.")
-@click.option("--processes", type=click.IntRange(1), default=4, show_default=True, help="That hold the clients.")
+@click.option("--watchers", type=click.IntRange(1), default=200, show_default=True, help="Of each system.")
+@click.option("--processes", type=click.IntRange(1), default=4, show_default=True, help="Each has one client.")
 @click.option("--bytes", "size", type=click.IntRange(1), default=100, show_default=True, help="Size of the value.")
 @click.option("--rounds", type=click.IntRange(1), default=7, show_default=True, help="Turns of each system.")
 @click.option("--json", "file", type=click.Path(dir_okay=False, path_type=Path), help="Write the figures.")

@@ -116,8 +116,8 @@ class Raftplug(System):
         return sum(each["last"] for each in nodes), sum(sum(each["metrics"]["disk"]["counts"]) for each in nodes)
 
 
-class OneCommit(Raftplug):
-    """Keyed objects that answer before the outcome is sealed, which shows the cost of the second commit."""
+class NotStrict(Raftplug):
+    """Keyed objects that answer before the outcome is sealed, which shows the cost of `strict_outcomes`."""
 
     environment: ClassVar[dict[str, str]] = {"RAFTPLUG_STRICT_OUTCOMES": "false"}
 
@@ -285,7 +285,7 @@ class Statement(Postgres):
 
 SYSTEMS: dict[str, type[System]] = {
     "raftplug": Raftplug,
-    "one_commit": OneCommit,
+    "not_strict": NotStrict,
     "transaction": Transaction,
     "statement": Statement,
 }

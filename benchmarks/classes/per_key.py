@@ -13,7 +13,7 @@ A call adds one of eight items to a cart, and returns its count.  One asyncio pr
     large     64 in flight, among 500,000 carts, of which that cache holds about an eighth
 
 `transaction` and `statement` are PostgreSQL with the logic in Python and in SQL.  A peer that is not installed is
-skipped.  `one_commit` is raftplug with `strict_outcomes` off, and runs only if you name it.  Each round runs the
+skipped.  `not_strict` is raftplug with `strict_outcomes` off, and runs only if you name it.  Each round runs the
 systems in a random order.  It prints medians; the JSON has every run.
 
     cpu_us               of a call, in the callers and all servers; caller_cpu_us is the callers' part
