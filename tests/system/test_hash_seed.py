@@ -110,6 +110,18 @@ def test_node_that_joins_after_a_key_rotation_gets_the_seed_and_keeps_its_name_a
 
 @pytest.mark.process
 @pytest.mark.slow
+def test_node_whose_python_cannot_be_executed_runs_and_says_how_to_share_a_seed(url):
+    """So it is under an emulator that the kernel does not know."""
+    program = "import sys; from raftplug.cli import main; sys.executable, sys.argv[0] = '/dev/null', 'raftplug'; main()"
+    with NodeProcesses("chat_rooms:Chat", (), url=url) as cluster:
+        cluster.start("n1", "--bootstrap", "--peers", "n1", program=[sys.executable, "-c", program])
+        cluster.wait_for("n1")
+        assert cluster.client.propose(["join", "lobby", ["ann"]], 60) == ["ann"]
+        assert "cannot be executed (Permission denied): give all nodes the same secret" in cluster.log("n1")
+
+
+@pytest.mark.process
+@pytest.mark.slow
 def test_archive_replays_a_loop_over_a_set_after_all_disks_are_lost(url, tmp_path, monkeypatch):
     archive, backup = tmp_path / "archive", tmp_path / "backup"
     monkeypatch.setenv("RAFTPLUG_ARCHIVE_DIR", str(archive))

@@ -10,7 +10,7 @@ import sys
 from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
-from typing import Final, NoReturn
+from typing import Final
 
 from raftplug.cli import result_stream
 from raftplug.runtime.hash_seed import VARIABLE
@@ -44,13 +44,16 @@ class Reseeding:
         elif pipes := [path for path in inputs if path and Path(path).is_fifo()]:
             self.obstacle = f"the pipe {pipes[0]} can be read only once"
 
-    def restart(self, seed: int) -> NoReturn:
-        """Replace this process by one that has the seed."""
+    def restart(self, seed: int) -> None:
+        """Replace this process by one that has the seed.  If that fails, set `obstacle` and return."""
         environment = {**self._environment, VARIABLE: str(seed)}
         with suppress(OSError):
             environment[_NAME_VARIABLE] = _NAME_FILE.read_text().removesuffix("\n")
-        with result_stream.lent(with_sys_stdout=False):  # The new process must find the real standard output.
-            os.execve(sys.executable, sys.orig_argv, environment)
+        try:
+            with result_stream.lent(with_sys_stdout=False):  # The new process must find the real standard output.
+                os.execve(sys.executable, sys.orig_argv, environment)
+        except OSError as error:
+            self.obstacle = f"{sys.executable} cannot be executed ({error.strerror})"
 
     def restart_if_possible(self, seed: int | None) -> None:
         if seed is not None and self.is_wanted and self.obstacle is None:
