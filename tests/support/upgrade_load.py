@@ -103,7 +103,12 @@ def write_queue(client, name, number):
 
 def read_queue(client, name):
     jobs = Jobs(client, name, timeout=TIMEOUT_S)
-    return [int(jobs.reserve(TIMEOUT_S).body) for _ in range(jobs.stats().ready)]
+    numbers = []
+    for _ in range(jobs.stats().ready):
+        job = jobs.reserve(TIMEOUT_S)
+        job.delete()  # Otherwise it comes again after its time to run.
+        numbers.append(int(job.body))
+    return numbers
 
 
 def write_journal(client, name, number):

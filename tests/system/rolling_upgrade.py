@@ -154,19 +154,23 @@ class Upgrade(NodeProcesses):
         assert [each for each in results if isinstance(each, Exception)] == []
         return results
 
+    def stop_client(self, release):
+        """Return the number of its acknowledged writes to each group."""
+        worker = self.nodes.pop(release)
+        worker.process.stdin.close()
+        assert worker.process.wait(TIMEOUT_S) == 0, worker.stderr()
+        return json.loads(worker.stdout())
+
     def finish(self):
         self.until(lambda: self.protocols() == {NEW_PROTOCOL}, "the new protocol")
         self.advance()
-        for release in self.releases:
-            worker = self.nodes.pop(release)
-            worker.process.stdin.close()
-            assert worker.process.wait(TIMEOUT_S) == 0, worker.stderr()
-            counts = json.loads(worker.stdout())
+        acknowledged = {release: self.stop_client(release) for release in self.releases}
+        self.audit_accounts()
+        for release, counts in acknowledged.items():
             for group, count in counts.items():
                 found = GROUPS[group].read(self.clients[group], release)
                 assert count and found == list(range(count)), f"{group} has {found} of {count} {release} writes"
             print(f"    each write of the {release} client is stored once: {counts}", flush=True)
-        self.audit_accounts()
         self.until(lambda: all(len(set(self.applied(each))) == 1 for each in self.clients.values()), "equal replicas")
 
 
