@@ -30,6 +30,9 @@ commit in these cases, and a note in `raftplug status` then says why:
 - The leader has no intact snapshot, which it needs to undo a write that is not committed.
 - A hook listens for `raftplug_transition_state`.
 
+After a slow call, the class runs in its own thread for a while. The leader then sends each write while it executes it,
+so the seal follows with a second sync.
+
 ### A write that is executed but not committed
 
 No caller can see the effect of such a write. But its method's `print` or log line may belong to a call that never takes
